@@ -15,9 +15,9 @@ from kvstore.client.types import Change
 from kvstore.common import times
 from kvstore.common.times import EXAMPLES, last_nanosecond, shown_ns
 from kvstore.kvctl import printers
+from kvstore.kvctl.context import Context
 from kvstore.kvctl.failures import as_usage, usage
 from kvstore.kvctl.formats import joined, say, text_of, write, write_fields, write_json
-from kvstore.kvctl.session import Session
 from kvstore.kvctl.settings import WriteOut
 from kvstore.kvctl.tables import open_table
 
@@ -110,20 +110,20 @@ def revision_text(revision: int, time_ns: int) -> str:
     return f"revision {revision}, made {shown_ns(time_ns)}"
 
 
-async def print_changes(session: Session, changes: AsyncIterator[Change]) -> tuple[Change | None, int]:
+async def print_changes(context: Context, changes: AsyncIterator[Change]) -> tuple[Change | None, int]:
     """Print the changes, and return the last change and the number printed."""
     last_change = None
     count = 0
     has_erased = False
-    with open_table(session, (*TITLES, *OPTIONAL_TITLES), optional=OPTIONAL_TITLES) as add_row:
+    with open_table(context, (*TITLES, *OPTIONAL_TITLES), optional=OPTIONAL_TITLES) as add_row:
         async for change in changes:
             last_change = change
             count += 1
             has_erased |= change.event.kv.erased
-            if session.is_for_people:
-                add_row(_table_row(change, with_member=session.write_out is WriteOut.TABLE))
+            if context.is_for_people:
+                add_row(_table_row(change, with_member=context.write_out is WriteOut.TABLE))
             else:
-                print_change(session, change)
+                print_change(context, change)
     if has_erased:
         say("Some of these values were erased; `kvctl history erasures` shows by whom and when")
     return last_change, count
@@ -135,10 +135,10 @@ def _table_row(change: Change, *, with_member: bool) -> tuple[str, ...]:
     return revision, time, member if with_member else "", *event, ttl_text(change), text_of(change.user.encode())
 
 
-def print_change(session: Session, change: Change) -> None:
-    if session.is_json:
+def print_change(context: Context, change: Change) -> None:
+    if context.is_json:
         write_json(printers.change_json(change))
-    elif session.write_out is WriteOut.FIELDS:
+    elif context.write_out is WriteOut.FIELDS:
         _write_change_fields(change)
     else:
         write("\t".join(columns(change)))

@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Annotated, Final, TypeAlias, TypeVar
 import typer
 
 from kvstore.client.errors import ClientError, Unavailable
+from kvstore.kvctl.context import Context
 from kvstore.kvctl.failures import ExitCode, Failure, explain
-from kvstore.kvctl.session import Session
 
 if TYPE_CHECKING:
     from kvstore.client import Client
@@ -25,20 +25,20 @@ Cluster: TypeAlias = Annotated[
 UNPUBLISHED: Final = "it has not published a client URL, so it has never started or never reached a quorum"
 
 
-async def targets(session: Session, cluster: bool) -> tuple[str, ...]:
+async def targets(context: Context, cluster: bool) -> tuple[str, ...]:
     """Return the endpoints to query. Members without a client URL cannot be queried, and are named on stderr."""
-    urls, unpublished = await all_targets(session, cluster)
+    urls, unpublished = await all_targets(context, cluster)
     for member in unpublished:
         print(f"Skipping {member}: {UNPUBLISHED}", file=sys.stderr)
     return urls
 
 
-async def all_targets(session: Session, cluster: bool) -> tuple[tuple[str, ...], list[str]]:
+async def all_targets(context: Context, cluster: bool) -> tuple[tuple[str, ...], list[str]]:
     """Return the endpoints to query, and a description of each member that has no client URL."""
     if not cluster:
-        return session.settings.endpoints, []
+        return context.settings.endpoints, []
     # The request is not linearizable, so that it also works without a leader.
-    members = (await session.client.member_list(linearizable=False)).members
+    members = (await context.client.member_list(linearizable=False)).members
     urls: list[str] = []
     unpublished = []
     for member in members:
@@ -49,10 +49,10 @@ async def all_targets(session: Session, cluster: bool) -> tuple[tuple[str, ...],
 
 
 async def query_each(
-    session: Session, urls: tuple[str, ...], request: Callable[["Client", str], Awaitable[R]]
+    context: Context, urls: tuple[str, ...], request: Callable[["Client", str], Awaitable[R]]
 ) -> list[tuple[str, R | ClientError]]:
     """Send the request to all URLs concurrently, and return each URL with its response or its error."""
-    async with session.new_client(urls) as client:
+    async with context.new_client(urls) as client:
 
         async def call(url: str) -> R | ClientError:
             try:
@@ -64,11 +64,11 @@ async def query_each(
     return list(zip(urls, responses, strict=True))
 
 
-async def raise_failures(session: Session, what: str, responses: list[tuple[str, R | ClientError]]) -> None:
+async def raise_failures(context: Context, what: str, responses: list[tuple[str, R | ClientError]]) -> None:
     """If any endpoint failed, list the failures on stderr and raise Failure. `what` names the requested data."""
     failed = [(url, response) for url, response in responses if isinstance(response, ClientError)]
     for url, error in failed:
-        reason = await session.reason(error, url)
+        reason = await context.reason(error, url)
         print(f"Failed to get the {what} of endpoint {url} ({reason})", file=sys.stderr)
     for _, error in failed:
         if not isinstance(error, Unavailable):  # the member responded, but rejected the request

@@ -1,6 +1,6 @@
 """Runs a subcommand, and reports its failure.
 
-`subcommand` turns `async def get(session, key, ...)` into a function for typer. It adds the global options, so that
+`subcommand` turns `async def get(context, key, ...)` into a function for typer. It adds the global options, so that
 they are accepted both before and after the subcommand.
 """
 
@@ -17,9 +17,9 @@ import typer
 
 from kvstore.cli.options import VERSION_OPTION, option
 from kvstore.client.errors import ClientError
+from kvstore.kvctl.context import Context
 from kvstore.kvctl.failures import ExitCode, Failure, explain, usage
 from kvstore.kvctl.formats import escaped, say
-from kvstore.kvctl.session import Session
 from kvstore.kvctl.settings import OPTIONS, WriteOut, resolve
 from kvstore.settings.values import Setting, SettingsError
 
@@ -59,16 +59,16 @@ _set_parameters(root_options, [_CONTEXT, VERSION_OPTION, *GLOBAL_PARAMETERS.valu
 
 def subcommand(path: str, function: Callable[..., Awaitable[None]]) -> Callable[..., None]:
     """Wrap a subcommand's function for typer. `path` is the subcommand's full name, such as "lease grant"."""
-    session_parameter, *own_parameters = inspect.signature(function, eval_str=True).parameters.values()
-    # `Annotated[Session, WriteOut.SIMPLE, WriteOut.JSON]` allows those two formats. A plain `Session` allows all.
-    listed_formats = get_args(session_parameter.annotation)[1:]
+    context_parameter, *own_parameters = inspect.signature(function, eval_str=True).parameters.values()
+    # `Annotated[Context, WriteOut.SIMPLE, WriteOut.JSON]` allows those two formats. A plain `Context` allows all.
+    listed_formats = get_args(context_parameter.annotation)[1:]
     formats = listed_formats or tuple(WriteOut)
 
-    async def check_format_and_call(session: Session, **arguments: Any) -> None:
-        if session.write_out not in formats:
+    async def check_format_and_call(context: Context, **arguments: Any) -> None:
+        if context.write_out not in formats:
             choices = f"{', '.join(formats[:-1])} or {formats[-1]}"
-            raise usage(f"{path} does not support -w {session.write_out}; use -w {choices}")
-        await function(session, **arguments)
+            raise usage(f"{path} does not support -w {context.write_out}; use -w {choices}")
+        await function(context, **arguments)
 
     def run(ctx: typer.Context, **arguments: Any) -> None:
         leading_options = ctx.find_root().obj or {}  # stored by `root_options`
@@ -97,13 +97,13 @@ def run_reporting(
     """Run a subcommand. A failure is reported as one line on stderr and by the exit code."""
 
     async def main() -> None:
-        session = Session(resolve(options, os.environ))
+        context = Context(resolve(options, os.environ))
         try:
             with ungrouped():
-                async with aclosing(session):
-                    await function(session, **arguments)
+                async with aclosing(context):
+                    await function(context, **arguments)
         except ClientError as error:
-            raise explain(error, await session.reason(error)) from None
+            raise explain(error, await context.reason(error)) from None
         finally:  # the rows that were read come before an error
             sys.stdout.flush()
 

@@ -5,22 +5,22 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from kvstore.common.client_urls import parse_endpoints
+from kvstore.kvctl.context import Context
 from kvstore.kvctl.failures import as_usage, usage
-from kvstore.kvctl.session import Session
 
 if TYPE_CHECKING:
     from kvstore.client import Client
 
 
 def other_cluster(
-    session: Session,
+    context: Context,
     name: str,
     endpoints: str,
     cacert: Path | None = None,
     cert: Path | None = None,
     key: Path | None = None,
 ) -> "Client":
-    """Return a client with the session's credentials, unless the URL has its own. `name` begins the error messages."""
+    """Return a client with the context's credentials, unless the URL has its own. `name` begins the error messages."""
     with as_usage(f"{name}: "):
         url = parse_endpoints(endpoints, has_tls=bool(cacert or cert))
     if not url.endpoints:
@@ -31,7 +31,7 @@ def other_cluster(
     if cert is None:
         cert = url.files.get("cert")
         key = url.files.get("key")
-    settings = replace(session.settings, endpoints=tuple(url.endpoints), cacert=cacert, cert=cert, key=key)
+    settings = replace(context.settings, endpoints=tuple(url.endpoints), cacert=cacert, cert=cert, key=key)
     if url.user or url.token_file:
         settings = replace(settings, user=url.user, password=url.password, token_file=url.token_file)
-    return Session(settings).new_client()
+    return Context(settings).new_client()

@@ -8,8 +8,8 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Final, NamedTuple, TypeAlias
 
+from kvstore.kvctl.context import Context
 from kvstore.kvctl.formats import cell, escaped, flush, write, write_table
-from kvstore.kvctl.session import Session
 from kvstore.kvctl.settings import WriteOut
 
 Row: TypeAlias = Sequence[object]
@@ -31,16 +31,16 @@ class _Column(NamedTuple):
         return max([len(self.title), *widths])
 
 
-def show_table(session: Session, titles: Sequence[str], rows: Iterable[Row], *, optional: Collection[str] = ()) -> None:
+def show_table(context: Context, titles: Sequence[str], rows: Iterable[Row], *, optional: Collection[str] = ()) -> None:
     """Print the rows as `open_table` does."""
-    with open_table(session, titles, optional=optional) as add_row:
+    with open_table(context, titles, optional=optional) as add_row:
         for row in rows:
             add_row(row)
 
 
 @contextmanager
 def open_table(
-    session: Session, titles: Sequence[str], *, optional: Collection[str] = ()
+    context: Context, titles: Sequence[str], *, optional: Collection[str] = ()
 ) -> Iterator[Callable[[Row], None]]:
     """Yield a function that adds a row to a table. The table is printed only if the output is for people.
 
@@ -55,9 +55,9 @@ def open_table(
             rows.clear()
         rows.append(row)
 
-    if not session.is_for_people:
+    if not context.is_for_people:
         yield lambda _: None
-    elif session.write_out is WriteOut.TABLE:
+    elif context.write_out is WriteOut.TABLE:
         yield rows.append
         columns = _columns(titles, rows, optional)
         write_table([column.title for column in columns], zip(*(column.cells for column in columns), strict=True))

@@ -8,7 +8,7 @@ import pytest
 from kvstore.client import Client
 from kvstore.client.errors import Compacted
 from kvstore.kvctl.commands.keys import watch
-from kvstore.kvctl.session import Session
+from kvstore.kvctl.context import Context
 from kvstore.kvctl.settings import Settings, WriteOut
 from raft.testing.loop import Process
 from tests.sim.scripted_cluster import simulate, start
@@ -17,7 +17,7 @@ from tests.sim.scripted_cluster import simulate, start
 @pytest.mark.parametrize("has_missed", [False, True])
 def test_watch_goes_on_after_a_compaction_only_if_it_has_missed_nothing(has_missed, capsys):
     async def kvctl(endpoints):
-        async with aclosing(Session(Settings(endpoints, 2, 5, WriteOut.SIMPLE))) as session:
+        async with aclosing(Context(Settings(endpoints, 2, 5, WriteOut.SIMPLE))) as session:
             with pytest.raises(Compacted):
                 await watch(session, "watched")
 

@@ -15,10 +15,10 @@ from kvstore.client.types import KeyValue
 from kvstore.kvctl.applying.commits import CHANGED_MEANWHILE, Commit
 from kvstore.kvctl.applying.edits import Edit
 from kvstore.kvctl.applying.plans import Plan
+from kvstore.kvctl.context import Context
 from kvstore.kvctl.failures import Failure, usage
 from kvstore.kvctl.formats import counted, escaped, present, say, size, text_of, write, write_json
 from kvstore.kvctl.printers import kv_json
-from kvstore.kvctl.session import Session
 
 LINES_MAX: Final = 10_000  # matching lines takes quadratic time at worst, so longer values are shown whole
 BINARY_BYTES_SHOWN: Final = 200
@@ -33,13 +33,13 @@ def require_terminal(subcommand: str, *, yes: bool) -> None:
         raise usage(f"{subcommand} prompts for confirmation; add --yes when stdin is not a terminal")
 
 
-def show(session: Session, plan: Plan) -> None:
+def show(context: Context, plan: Plan) -> None:
     for reason, count in plan.skipped.items():
         say(f"Keys skipped because they {reason}: {count}")
     for edit in plan.edits:
         before_ttl = _seconds_until(edit.before_deadline) or edit.before_ttl
         after_ttl = _seconds_until(edit.after_deadline) or edit.after_ttl
-        if session.is_json:
+        if context.is_json:
             ttls = present(before_ttl=before_ttl, after_ttl=after_ttl)
             write_json({"before": kv_json(edit.before), "after": kv_json(edit.after), **ttls})
             continue
@@ -91,15 +91,15 @@ def _text_lines(kv: KeyValue | None) -> list[str] | None:
     return re.findall(r"[^\n]*\n|[^\n]+", value.decode())
 
 
-async def confirm_and_commit(session: Session, plan: Plan, question: str, *, yes: bool, in_parts: bool) -> None:
+async def confirm_and_commit(context: Context, plan: Plan, question: str, *, yes: bool, in_parts: bool) -> None:
     """Commit a plan that has been shown."""
-    commit = Commit(session.client, plan, in_parts=in_parts)
+    commit = Commit(context.client, plan, in_parts=in_parts)
     sys.stdout.flush()  # if the differences cannot be shown, nothing is written
     if not yes:
         await commit.rehearse()
         typer.confirm(f"{question} ({summary(plan)})?", abort=True, err=True)
         # The commit would notice a delete only after it has written, and most time passes at the prompt.
-        if (await session.client.get(*plan.keys, count_only=True)).count != plan.count:
+        if (await context.client.get(*plan.keys, count_only=True)).count != plan.count:
             raise Failure(f"nothing was written: {CHANGED_MEANWHILE}")
     if in_parts:
         with Progress("write", len(plan.edits)) as progress:

@@ -13,6 +13,7 @@ from kvstore.kvctl.applying.plans import Plan, plan_past, plan_puts
 from kvstore.kvctl.applying.review import InParts, confirm_and_commit, require_terminal, show, summary
 from kvstore.kvctl.arguments import Yes
 from kvstore.kvctl.changes import from_arguments, point_option
+from kvstore.kvctl.context import Context, SimpleOrJson
 from kvstore.kvctl.copying import KeyRange
 from kvstore.kvctl.failures import ExitCode, Failure, LeftOut, usage
 from kvstore.kvctl.formats import quote, say
@@ -20,7 +21,6 @@ from kvstore.kvctl.importing import options
 from kvstore.kvctl.importing.records import Reading
 from kvstore.kvctl.importing.sources import Source
 from kvstore.kvctl.other_cluster import other_cluster
-from kvstore.kvctl.session import Session, SimpleOrJson
 
 if TYPE_CHECKING:
     from kvstore.client import Client
@@ -37,7 +37,7 @@ At: TypeAlias = Annotated[str, point_option("--at", "The source is the prefix it
 
 
 async def diff(
-    session: SimpleOrJson,
+    context: SimpleOrJson,
     prefix: Target,
     source: File = None,
     from_prefix: FromPrefix = None,
@@ -63,15 +63,15 @@ async def diff(
     kvctl diff --prefix config/ --from-cluster 10.0.1.1:2379
     """
     reading = Reading(format_, encoding, separator, key_column, value_column, base64, document=document)
-    plan, _ = await _plan(session, os.fsencode(prefix), source, reading, from_prefix, from_cluster, at)
-    show(session, plan)
+    plan, _ = await _plan(context, os.fsencode(prefix), source, reading, from_prefix, from_cluster, at)
+    show(context, plan)
     if plan.edits:
         say(f"Keys: {summary(plan)}")
         raise typer.Exit(ExitCode.DIFFERENT)
 
 
 async def apply(
-    session: SimpleOrJson,
+    context: SimpleOrJson,
     prefix: Target,
     source: File = None,
     from_prefix: FromPrefix = None,
@@ -109,18 +109,18 @@ async def apply(
     require_terminal("apply", yes=yes)
 
     reading = Reading(format_, encoding, separator, key_column, value_column, base64, document=document)
-    plan, has_keys = await _plan(session, raw_prefix, source, reading, from_prefix, from_cluster, at)
+    plan, has_keys = await _plan(context, raw_prefix, source, reading, from_prefix, from_cluster, at)
     if not has_keys:
         raise Failure("nothing was written: the source has no keys; `kvctl del --prefix` empties a prefix")
-    show(session, plan)
+    show(context, plan)
     if plan.edits:
-        await confirm_and_commit(session, plan, f"Apply this to {quote(raw_prefix)}", yes=yes, in_parts=in_parts)
+        await confirm_and_commit(context, plan, f"Apply this to {quote(raw_prefix)}", yes=yes, in_parts=in_parts)
     else:
         say("Nothing to change")
 
 
 async def _plan(
-    session: Session,
+    context: Context,
     prefix: bytes,
     file: Path | None,
     reading: Reading,
@@ -133,21 +133,21 @@ async def _plan(
     if [file is not None, is_stored, bool(at)].count(True) != 1:
         raise usage("give one source: a file or directory, --at, or --from-prefix and/or --from-cluster")
     if at:
-        plan, changes = await plan_past(session.client, KeyRange.of_prefix(prefix), from_arguments(at, is_state=True))
-        past = await session.client.state_at(*plan.keys, revision=changes.from_revision, keys_only=True, partial=True)
+        plan, changes = await plan_past(context.client, KeyRange.of_prefix(prefix), from_arguments(at, is_state=True))
+        past = await context.client.state_at(*plan.keys, revision=changes.from_revision, keys_only=True, partial=True)
         return plan, bool([kv async for kv in past if Edit(kv.key, None, kv).skip_reason is None])
 
     source_prefix = prefix if from_prefix is None else os.fsencode(from_prefix)
     if file is not None:
         puts = _read_file(file, prefix, reading)
     elif from_cluster is not None:
-        async with other_cluster(session, "--from-cluster", from_cluster) as client:
+        async with other_cluster(context, "--from-cluster", from_cluster) as client:
             puts = await _read_prefix(client, source_prefix, prefix)
     elif prefix.startswith(source_prefix) or source_prefix.startswith(prefix):
         raise usage("--prefix and --from-prefix overlap, so the change would alter its own source")
     else:
-        puts = await _read_prefix(session.client, source_prefix, prefix)
-    return await plan_puts(session.client, prefix, puts), any(edit.skip_reason is None for edit in puts)
+        puts = await _read_prefix(context.client, source_prefix, prefix)
+    return await plan_puts(context.client, prefix, puts), any(edit.skip_reason is None for edit in puts)
 
 
 def _read_file(file: Path, prefix: bytes, reading: Reading) -> list[Edit]:

@@ -12,9 +12,9 @@ from zlib import crc32
 import typer
 
 from kvstore.errors import FUTURE_REVISION
+from kvstore.kvctl.context import Context, NoFields
 from kvstore.kvctl.failures import Failure, usage
 from kvstore.kvctl.formats import base64_text, escaped, quote, say
-from kvstore.kvctl.session import NoFields, Session
 from kvstore.kvctl.tables import show_table
 
 if TYPE_CHECKING:
@@ -88,7 +88,7 @@ class _MemberReport:
 
 
 async def check(
-    session: NoFields,
+    context: NoFields,
     repair: Annotated[bool, typer.Option("--repair", help="Repair each corrupt member from a healthy one.")] = False,
     source: Annotated[
         str, typer.Option("--from", metavar="NAME", help="With --repair: the member whose data is right.")
@@ -115,19 +115,19 @@ async def check(
     """
     if source and not repair:
         raise usage("--from needs --repair")
-    reports, disputed_keys = await _compare_members(session.client, with_tasks=bool(source))
-    alarmed = {alarm.member_id for alarm in (await session.client.alarms()).alarms if alarm.type == "CORRUPT"}
+    reports, disputed_keys = await _compare_members(context.client, with_tasks=bool(source))
+    alarmed = {alarm.member_id for alarm in (await context.client.alarms()).alarms if alarm.type == "CORRUPT"}
     for member_id in alarmed & reports.keys():
         reports[member_id].findings["alarm"] = "CORRUPT"
     if source:
-        _print_members(session, [report.row() for report in reports.values()])
-        await _repair_one_from(session.client, source, reports)
+        _print_members(context, [report.row() for report in reports.values()])
+        await _repair_one_from(context.client, source, reports)
         return
 
     corrupt_ids = [member_id for member_id, report in reports.items() if report.is_corrupt]
     if repair:
-        await _repair(session.client, corrupt_ids)
-    _print_members(session, [report.row() for report in reports.values()])
+        await _repair(context.client, corrupt_ids)
+    _print_members(context, [report.row() for report in reports.values()])
 
     if disputed_keys:
         raise Failure(f"the members' data differs, and no majority agrees on {_cell_text(disputed_keys)}: {_CHOOSE}")
@@ -140,7 +140,7 @@ async def check(
         raise Failure("not every member could be compared")
     if _NO_MEMBER in alarmed:
         raise Failure(f"the keys agree, but the last periodic check found no majority: {_CHOOSE}")
-    if session.is_for_people:
+    if context.is_for_people:
         say("the keys agree; only the periodic check (--corrupt-check-time) also compares tasks, users and leases")
 
 
@@ -170,23 +170,23 @@ async def _repair_one_from(client: "Client", name: str, reports: dict[int, _Memb
         say(f"all members agree with {name}")
 
 
-def _print_members(session: Session, rows: Iterable[dict[str, Any]]) -> None:
+def _print_members(context: Context, rows: Iterable[dict[str, Any]]) -> None:
     document = []
     texts = []
     for row in rows:
         wrong_keys = [base64_text(key) for key in row.get("wrong", [])]
         document.append(row | {"wrong": wrong_keys})
         texts.append({title: _cell_text(value) for title, value in row.items()})
-    write_labelled(session, document, texts, TITLES)
+    write_labelled(context, document, texts, TITLES)
 
 
-def write_labelled(session: Session, document: Any, rows: list[dict[str, str]], titles: Iterable[str]) -> None:
+def write_labelled(context: Context, document: Any, rows: list[dict[str, str]], titles: Iterable[str]) -> None:
     """Print rows, each a dict from column title to text. A table omits the columns that no row has."""
-    if session.is_for_people:
+    if context.is_for_people:
         used = [title for title in titles if any(title in row for row in rows)]
-        show_table(session, [title.upper() for title in used], [[row.get(title, "") for title in used] for row in rows])
+        show_table(context, [title.upper() for title in used], [[row.get(title, "") for title in used] for row in rows])
     else:
-        session.show(document, *map(_labelled_line, rows))
+        context.show(document, *map(_labelled_line, rows))
 
 
 def _labelled_line(row: dict[str, str]) -> str:

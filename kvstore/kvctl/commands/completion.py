@@ -4,8 +4,8 @@ import os
 from enum import StrEnum
 from pathlib import Path
 
+from kvstore.kvctl.context import Context
 from kvstore.kvctl.formats import write
-from kvstore.kvctl.session import Session
 
 
 class Shell(StrEnum):
@@ -14,7 +14,7 @@ class Shell(StrEnum):
     FISH = "fish"
 
 
-async def completion_show(_: Session, shell: Shell) -> None:
+async def completion_show(_: Context, shell: Shell) -> None:
     """Print the tab completion script for a shell.
 
     Example, for the current shell:
@@ -30,7 +30,7 @@ def completion_script(shell: Shell) -> str:
     return get_completion_script(prog_name="kvctl", complete_var="_KVCTL_COMPLETE", shell=shell.value)
 
 
-async def completion_install(_: Session, shell: Shell) -> None:
+async def completion_install(_: Context, shell: Shell) -> None:
     """Install tab completion for a shell, without changing its startup files.
 
     Example:

@@ -13,8 +13,8 @@ from typing import Annotated, Any
 
 import typer
 
+from kvstore.kvctl.context import Context
 from kvstore.kvctl.failures import Failure
-from kvstore.kvctl.session import Session
 
 INDEX_MAX = 2**63 - 1
 
@@ -22,7 +22,7 @@ ShowValues = Annotated[bool, typer.Option("--show-values", help="Print stored va
 
 
 async def debug_log(
-    session: Session,
+    context: Context,
     path: Annotated[Path, typer.Argument(metavar="DIR", help="A member's data directory, or its log/ subdirectory.")],
     first: Annotated[int, typer.Option("--from", metavar="INDEX", help="The first entry to print.")] = 0,
     last: Annotated[
@@ -59,13 +59,13 @@ async def debug_log(
     if is_in_use(image.path):
         print("a member is running on this directory: its newest records may be missing", file=sys.stderr)
     summary = log.summary(image)
-    session.show(summary, *_log_summary_lines(summary))
+    context.show(summary, *_log_summary_lines(summary))
     if records:
         for record in log.records(image, first, last):
-            session.show(record, _record_line(record))
+            context.show(record, _record_line(record))
     else:
         for entry in log.entries(image, first, last, show_values):
-            session.show(entry, *_entry_lines(entry))
+            context.show(entry, *_entry_lines(entry))
     if image.problems:
         raise Failure("; ".join(image.problems))
 
@@ -114,7 +114,7 @@ def _value_text(value: Any) -> str:
 
 
 async def debug_state(
-    session: Session,
+    context: Context,
     path: Annotated[
         Path, typer.Argument(metavar="DIR", help="A member's data directory, or the state directory in it.")
     ],
@@ -139,11 +139,11 @@ async def debug_state(
     try:
         with closing(state.open_state(path)) as store:
             summary = state.summary(store)
-            session.show(summary, *_state_summary_lines(summary))
+            context.show(summary, *_state_summary_lines(summary))
             if keys:
                 for key in state.keys(store, os.fsencode(prefix), show_values):
                     metadata = {name: value for name, value in key.items() if name != "key"}
-                    session.show(key, f"{key['key']}   {_flat_pairs(metadata)}")
+                    context.show(key, f"{key['key']}   {_flat_pairs(metadata)}")
     except (NotThere, state.StoreError) as error:
         raise Failure(str(error)) from None
 
@@ -171,7 +171,7 @@ def _flat_pairs(fields: dict[str, Any]) -> str:
 
 
 async def debug_trace(
-    session: Session,
+    context: Context,
     files: Annotated[
         list[Path],
         typer.Argument(metavar="FILE...", help="Traces, written by `kvstore serve --raft-trace` or `make trace`."),
@@ -208,4 +208,4 @@ async def debug_trace(
         raise Failure("the files contain no events; `kvstore serve --raft-trace FILE` writes traces")
     for match in trace.chosen(events, node or [], from_ms, to_ms, event or []):
         document = {"ms": round(match.ms, 3), "node": match.node, "text": match.text}
-        session.show(document, f"{match.ms:11.3f} {match.node:>5} {match.text}")
+        context.show(document, f"{match.ms:11.3f} {match.node:>5} {match.text}")

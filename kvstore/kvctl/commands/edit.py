@@ -13,11 +13,11 @@ import typer
 
 from kvstore.client.types import KeyValue, PutResult
 from kvstore.kvctl.commands.keys import put_if
+from kvstore.kvctl.context import NoTable
 from kvstore.kvctl.copying import read_deadlines
 from kvstore.kvctl.failures import Failure
 from kvstore.kvctl.formats import say
 from kvstore.kvctl.printers import write_result
-from kvstore.kvctl.session import NoTable
 
 if TYPE_CHECKING:
     from kvstore.client import Client
@@ -26,7 +26,7 @@ _NAME_CHARACTERS: Final = 100  # the file is named after the key's end, whose su
 _FINAL_LINE_BREAK: Final = re.compile(rb"\r?\n\Z")
 
 
-async def edit(session: NoTable, key: Annotated[str, typer.Argument(help="The key. It need not exist.")]) -> None:
+async def edit(context: NoTable, key: Annotated[str, typer.Argument(help="The key. It need not exist.")]) -> None:
     """Edit a value in $EDITOR, and save it unless the key has changed meanwhile.
 
     The key keeps its lease and its TTL. If the value has no final line break, the one that editors add is dropped. If
@@ -37,7 +37,7 @@ async def edit(session: NoTable, key: Annotated[str, typer.Argument(help="The ke
     kvctl edit config/proxy.yaml
     """
     raw_key = os.fsencode(key)
-    result = await session.client.get(raw_key)
+    result = await context.client.get(raw_key)
     original = result.value or b""
 
     folder = Path(tempfile.mkdtemp(prefix="kvctl-"))  # only this user can enter it
@@ -48,7 +48,7 @@ async def edit(session: NoTable, key: Annotated[str, typer.Argument(help="The ke
         edited = file.read_bytes()
         if not original.endswith(b"\n"):
             edited = _FINAL_LINE_BREAK.sub(b"", edited)
-        saved = None if edited == original else await _save(session.client, raw_key, edited, result.kvs)
+        saved = None if edited == original else await _save(context.client, raw_key, edited, result.kvs)
     except BaseException:
         if file.exists() and file.read_bytes() != original:
             say(f"Your text is in {file}")
@@ -60,7 +60,7 @@ async def edit(session: NoTable, key: Annotated[str, typer.Argument(help="The ke
     if saved is None:
         say("The value is unchanged, so nothing was written.")
     else:
-        write_result(saved, session.write_out)
+        write_result(saved, context.write_out)
 
 
 async def _run_editor(file: Path) -> None:

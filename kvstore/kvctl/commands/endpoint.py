@@ -11,11 +11,11 @@ import typer
 from kvstore.client.errors import ClientError, PermissionDenied
 from kvstore.client.types import HashKv, Status
 from kvstore.kvctl.commands.backup.destination import shipping_text
+from kvstore.kvctl.context import Context
 from kvstore.kvctl.endpoints import UNPUBLISHED, Cluster, all_targets, query_each, raise_failures, targets
 from kvstore.kvctl.failures import Failure
 from kvstore.kvctl.formats import duration, present, quote, size, write, write_fields
 from kvstore.kvctl.printers import response_json, write_header_fields
-from kvstore.kvctl.session import Session
 from kvstore.kvctl.settings import WriteOut
 
 STATUS_TITLES = (
@@ -38,7 +38,7 @@ class _Probe(NamedTuple):
     error: str  # empty for a healthy endpoint
 
 
-async def endpoint_status(session: Session, cluster: Cluster = False) -> None:
+async def endpoint_status(context: Context, cluster: Cluster = False) -> None:
     """Print the status of each endpoint: version, data size, leader, term and log positions.
 
     With -w table, a line on stderr says up to when the shipped log can be restored.
@@ -47,25 +47,25 @@ async def endpoint_status(session: Session, cluster: Cluster = False) -> None:
 
     kvctl endpoint status --cluster -w table
     """
-    urls = await targets(session, cluster)
-    responses = await query_each(session, urls, lambda client, url: client.status(url))
+    urls = await targets(context, cluster)
+    responses = await query_each(context, urls, lambda client, url: client.status(url))
     statuses = [(url, status) for url, status in responses if isinstance(status, Status)]
-    if session.write_out is WriteOut.FIELDS:
+    if context.write_out is WriteOut.FIELDS:
         for url, status in statuses:
             _write_status_fields(url, status)
     else:
         document = [{"Endpoint": url, "Status": _status_json(status)} for url, status in statuses]
-        session.show_rows(document, STATUS_TITLES, [_status_row(url, status) for url, status in statuses])
-    if session.write_out is WriteOut.TABLE and statuses:
+        context.show_rows(document, STATUS_TITLES, [_status_row(url, status) for url, status in statuses])
+    if context.write_out is WriteOut.TABLE and statuses:
         first_url, _ = statuses[0]
-        await _say_shipping(session, first_url)
-    await raise_failures(session, "status", responses)
+        await _say_shipping(context, first_url)
+    await raise_failures(context, "status", responses)
 
 
-async def _say_shipping(session: Session, url: str) -> None:
+async def _say_shipping(context: Context, url: str) -> None:
     """Report how current the shipped log is. The line goes to stderr, so that stdout matches etcdctl's table."""
     with suppress(ClientError):  # etcd does not implement the `peers` request
-        async with session.new_client((url,)) as client:
+        async with context.new_client((url,)) as client:
             reports = [peer.shipping for peer in (await client.peers()).peers if peer.shipping]
         if reports:
             # Show the most serious report: a failure if there is one, or else a stale log. Among equal reports, prefer
@@ -117,27 +117,27 @@ def _write_status_fields(url: str, status: Status) -> None:
     write()
 
 
-async def endpoint_health(session: Session, cluster: Cluster = False) -> None:
+async def endpoint_health(context: Context, cluster: Cluster = False) -> None:
     """Check that each endpoint serves a read and that no alarm affects it. The exit code is 1 if any is unhealthy.
 
     Example:
 
     kvctl endpoint health --cluster
     """
-    urls, members_without_url = await all_targets(session, cluster)
+    urls, members_without_url = await all_targets(context, cluster)
 
-    probes = await asyncio.gather(*[_probe(session, url) for url in urls])
+    probes = await asyncio.gather(*[_probe(context, url) for url in urls])
     probes += [_Probe(url=member, took=duration(0), error=UNPUBLISHED) for member in members_without_url]
-    _print_health(session, probes)
+    _print_health(context, probes)
     if any(probe.error for probe in probes):
         raise Failure("unhealthy cluster; see `kvctl endpoint status --cluster`")
 
 
-async def _probe(session: Session, url: str) -> _Probe:
+async def _probe(context: Context, url: str) -> _Probe:
     began = time.monotonic()
     error = ""
     # The client gets only this endpoint, so that no other member can respond in its place.
-    async with session.new_client((url,)) as client:
+    async with context.new_client((url,)) as client:
         try:
             await client.get("health")  # any linearizable read needs a quorum; the key need not exist
             alarms = (await client.alarms()).alarms
@@ -147,20 +147,20 @@ async def _probe(session: Session, url: str) -> _Probe:
         except PermissionDenied:
             pass  # a rejection is still a response, so the endpoint is healthy
         except ClientError as failure:
-            error = await session.reason(failure, url)
+            error = await context.reason(failure, url)
     return _Probe(url, duration(time.monotonic() - began), error)
 
 
-def _print_health(session: Session, probes: list[_Probe]) -> None:
-    if session.write_out in (WriteOut.JSON, WriteOut.TABLE):
+def _print_health(context: Context, probes: list[_Probe]) -> None:
+    if context.write_out in (WriteOut.JSON, WriteOut.TABLE):
         document = [
             {"endpoint": url, "health": not error, "took": took, **present(error=error)} for url, took, error in probes
         ]
         rows = [(url, not error, took, error) for url, took, error in probes]
-        session.show_rows(document, ("ENDPOINT", "HEALTH", "TOOK", "ERROR"), rows)
+        context.show_rows(document, ("ENDPOINT", "HEALTH", "TOOK", "ERROR"), rows)
     else:
         for url, took, error in probes:
-            if session.write_out is WriteOut.FIELDS:
+            if context.write_out is WriteOut.FIELDS:
                 write_fields(Endpoint=url.encode(), Health=not error, Took=took, Error=error)
                 write()
             elif error:
@@ -170,7 +170,7 @@ def _print_health(session: Session, probes: list[_Probe]) -> None:
 
 
 async def endpoint_hashkv(
-    session: Session,
+    context: Context,
     cluster: Cluster = False,
     rev: Annotated[int, typer.Option(help="Hash the data up to this revision; 0 means the latest.")] = 0,
 ) -> None:
@@ -180,17 +180,17 @@ async def endpoint_hashkv(
 
     kvctl endpoint hashkv --cluster
     """
-    urls = await targets(session, cluster)
-    responses = await query_each(session, urls, lambda client, url: client.hash_kv(url, revision=rev))
+    urls = await targets(context, cluster)
+    responses = await query_each(context, urls, lambda client, url: client.hash_kv(url, revision=rev))
     hashes = [(url, response) for url, response in responses if isinstance(response, HashKv)]
-    if session.write_out is WriteOut.FIELDS:
+    if context.write_out is WriteOut.FIELDS:
         for url, result in hashes:
             write_header_fields(result.header, Endpoint=url.encode(), Hash=result.hash)
             write()
     else:
         document = [{"Endpoint": url, "HashKV": _hash_json(result)} for url, result in hashes]
-        session.show_rows(document, ("ENDPOINT", "HASH"), [(url, result.hash) for url, result in hashes])
-    await raise_failures(session, "hash", responses)
+        context.show_rows(document, ("ENDPOINT", "HASH"), [(url, result.hash) for url, result in hashes])
+    await raise_failures(context, "hash", responses)
 
 
 def _hash_json(result: HashKv) -> dict[str, Any]:

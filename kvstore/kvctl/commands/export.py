@@ -14,6 +14,7 @@ import typer
 
 from kvstore.cli.progress import Progress
 from kvstore.client.types import KeyValue
+from kvstore.kvctl.context import Context
 from kvstore.kvctl.copying import Warnings, pages, read_deadlines
 from kvstore.kvctl.documents import Values, write_json_document, write_yaml_document
 from kvstore.kvctl.failures import ExitCode, Failure, LeftOut, usage
@@ -22,7 +23,6 @@ from kvstore.kvctl.importing.detection import format_by_name
 from kvstore.kvctl.importing.records import Leased
 from kvstore.kvctl.importing.text import CHARACTERS_MAX
 from kvstore.kvctl.printers import kv_json
-from kvstore.kvctl.session import Session
 from kvstore.kvctl.standard_output import is_stdout, open_output, printing_beside
 from kvstore.operations.backup.complete.disk import create_private
 
@@ -40,7 +40,7 @@ class FileFormat(StrEnum):
 
 
 async def export(
-    session: Session,
+    context: Context,
     destination: Annotated[
         Path,
         typer.Argument(metavar="DEST", help="A directory; a file named *.jsonl, *.json or *.yaml; or - for stdout."),
@@ -72,15 +72,15 @@ async def export(
     raw_prefix = os.fsencode(prefix)
     left_out = LeftOut()
     warn = Warnings()
-    counted = await session.client.get(raw_prefix, prefix=True, revision=rev, count_only=True)
+    counted = await context.client.get(raw_prefix, prefix=True, revision=rev, count_only=True)
     revision = rev or counted.header.revision
-    key_with_ttl = await session.client.find_ttl(raw_prefix)  # None if no key under the prefix has a TTL
+    key_with_ttl = await context.client.find_ttl(raw_prefix)  # None if no key under the prefix has a TTL
     is_jsonl = file_format is FileFormat.JSONL
     _warn_of_lost_ttls(warn, key_with_ttl, is_jsonl, rev)
 
     # With --rev, a key may have expired since, so `find_ttl` misses it. Reading the TTLs finds and reports such keys.
     may_have_ttls = bool(key_with_ttl or rev)
-    kvs = _read_keys(session.client, raw_prefix, revision, with_ttls=is_jsonl and may_have_ttls, warn=warn)
+    kvs = _read_keys(context.client, raw_prefix, revision, with_ttls=is_jsonl and may_have_ttls, warn=warn)
     if leased is Leased.SKIP:
         kvs = _without_leased(kvs, warn)
     with Progress("export", counted.count) as progress:
@@ -90,7 +90,7 @@ async def export(
             count = await _write_document(destination, file_format, kvs, raw_prefix, left_out, progress)
         else:
             count = await _write_folder(destination, kvs, raw_prefix, left_out, progress)
-    _report(session, destination, count, revision, left_out)
+    _report(context, destination, count, revision, left_out)
 
 
 def _format_of(destination: Path) -> FileFormat | None:
@@ -114,11 +114,11 @@ def _warn_of_lost_ttls(warn: Warnings, key_with_ttl: bytes | None, is_jsonl: boo
         warn(f"any TTLs that keys had at revision {rev} are not exported{current_ttls_note}")
 
 
-def _report(session: Session, destination: Path, count: int, revision: int, left_out: LeftOut) -> None:
+def _report(context: Context, destination: Path, count: int, revision: int, left_out: LeftOut) -> None:
     """Print the summary. Raises Failure if keys were skipped."""
     document = {"exported": count, "revision": revision, "left_out": left_out.reasons}
     with printing_beside(destination):
-        session.show(document, f"exported {count} keys of revision {revision} to {destination}")
+        context.show(document, f"exported {count} keys of revision {revision} to {destination}")
     if left_out.reasons:
         raise Failure(
             f"{len(left_out.reasons)} keys were skipped, see above; a .jsonl file can hold them", ExitCode.PARTIAL

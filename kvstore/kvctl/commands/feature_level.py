@@ -9,13 +9,13 @@ import typer
 
 from kvstore.client.errors import ClientError, Unavailable, Unimplemented, UpgradeRequired
 from kvstore.common import levels
+from kvstore.kvctl.context import Context, SimpleOrJson
 from kvstore.kvctl.failures import ExitCode, Failure
 from kvstore.kvctl.formats import say
-from kvstore.kvctl.session import Session, SimpleOrJson
 
 
 async def feature_level(
-    session: SimpleOrJson,
+    context: SimpleOrJson,
     raise_: Annotated[
         bool,
         typer.Option(
@@ -37,9 +37,9 @@ async def feature_level(
     """
     try:
         if raise_:
-            level = await session.client.raise_feature_level()
+            level = await context.client.raise_feature_level()
         else:
-            level = await session.client.feature_level()
+            level = await context.client.feature_level()
     except Unimplemented:
         raise Failure("this member is etcd, or too old for `kvctl feature-level`: upgrade it") from None
     except Unavailable as error:
@@ -47,15 +47,15 @@ async def feature_level(
             raise
         step = "check the members with `kvctl peers`, and run this command again"
         raise Failure(f"{error.message}; {step}", ExitCode.UNAVAILABLE) from None
-    session.show({"level": level}, f"feature level: {level}")
+    context.show({"level": level}, f"feature level: {level}")
     if level < levels.NEWEST:
-        await _say_whether_level_is_held(session, level)
+        await _say_whether_level_is_held(context, level)
 
 
-async def _say_whether_level_is_held(session: Session, level: int) -> None:
+async def _say_whether_level_is_held(context: Context, level: int) -> None:
     """Report whether something, such as an older member or --hold-feature-level, keeps the level from rising."""
     try:
-        await session.client.check_feature_level(level + 1)  # the members may run an older release than kvctl
+        await context.client.check_feature_level(level + 1)  # the members may run an older release than kvctl
     except UpgradeRequired as error:
         reason = error.message.rpartition(" yet: ")[2]  # the message has the form "cannot use ... yet: REASON"
         say(f"It cannot rise to {level + 1} yet: {reason}")

@@ -10,6 +10,7 @@ import typer
 
 from kvstore.cli.progress import Progress
 from kvstore.client import errors
+from kvstore.kvctl.context import Context
 from kvstore.kvctl.failures import ExitCode, Failure, LeftOut, explain
 from kvstore.kvctl.formats import base64_text, counted, quote, say, size, write, write_json
 from kvstore.kvctl.importing import options
@@ -18,7 +19,6 @@ from kvstore.kvctl.importing.loader import Import
 from kvstore.kvctl.importing.records import Leased, Reading
 from kvstore.kvctl.importing.sources import Source
 from kvstore.kvctl.invocation import ungrouped
-from kvstore.kvctl.session import Session
 from kvstore.settings.values import seconds
 
 REQUEST_BYTES_MAX: Final = 1536 * 1024  # the server's default --max-request-bytes
@@ -26,7 +26,7 @@ PREVIEW_BYTES: Final = 200  # how much of each value a dry run prints
 
 
 async def import_(
-    session: Session,
+    context: Context,
     source: Annotated[Path, typer.Argument(metavar="SRC", help="A directory, a file, or - for stdin.")],
     prefix: Annotated[str, typer.Option("--prefix", help="Prefix to prepend to each key, such as site/.")],
     concurrency: Annotated[int, typer.Option(min=1, max=1024, help="Number of concurrent transactions.")] = 4,
@@ -103,14 +103,14 @@ async def import_(
 
     with reader.checked() as (items, total):
         if dry_run:
-            _preview(session, items, reader.format_name)
+            _preview(context, items, reader.format_name)
         else:
             if acked and not acked.exists():
                 acked.touch(0o600)  # it names keys
             with acked.open("wb") if acked else nullcontext() as acked_file:
-                importer = Import(session.client, acked_file, left_out, leased, retry_seconds)
+                importer = Import(context.client, acked_file, left_out, leased, retry_seconds)
                 await _run_import(importer, items, total, prefix=raw_prefix, concurrency=concurrency)
-            _show_result(session, importer)
+            _show_result(context, importer)
 
     if left_out.reasons:
         raise Failure(f"{len(left_out.reasons)} files or lines were skipped, see above", ExitCode.PARTIAL)
@@ -129,9 +129,9 @@ async def _run_import(importer: Import, items: Iterator[Item], total: int, *, pr
         ) from None
 
 
-def _show_result(session: Session, importer: Import) -> None:
+def _show_result(context: Context, importer: Import) -> None:
     counts = {"acknowledged": importer.acknowledged, "unchanged": importer.unchanged, "not_in_source": importer.extra}
-    session.show(counts | {"left_out": importer.left_out.reasons}, importer.summary())
+    context.show(counts | {"left_out": importer.left_out.reasons}, importer.summary())
     if importer.extra:
         names = ", ".join(map(quote, importer.extra_keys))
         more = ", ..." if importer.extra > len(importer.extra_keys) else ""
@@ -139,17 +139,17 @@ def _show_result(session: Session, importer: Import) -> None:
         say(f"warning: the prefix keeps {extra} that the source lacks, which `kvctl apply` deletes: {names}{more}")
 
 
-def _preview(session: Session, items: Iterator[Item], format_name: str) -> None:
+def _preview(context: Context, items: Iterator[Item], format_name: str) -> None:
     count = 0
     total_bytes = 0
     for item in items:
         count += 1
         total_bytes += item.size
         value = item.load()
-        if session.is_json:
+        if context.is_json:
             write_json({"name": item.name, "key": base64_text(item.key), "value": base64_text(value)})
         else:
             rest = f"... ({size(item.size)})" if item.size > PREVIEW_BYTES else ""
             write(f"{quote(item.key)} = {quote(value[:PREVIEW_BYTES])}{rest}")
-    if not session.is_json:
+    if not context.is_json:
         write(f"would import {count} keys ({size(total_bytes)}), read as {format_name}; nothing was written")

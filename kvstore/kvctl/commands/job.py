@@ -13,9 +13,9 @@ from kvstore.client.task_states import FINISHED
 from kvstore.common.reserved import BACKUP_QUEUE, BACKUPS_KEPT
 from kvstore.kvctl.commands.check import check, write_labelled
 from kvstore.kvctl.commands.task.output import note
+from kvstore.kvctl.context import NoFields
 from kvstore.kvctl.failures import Failure
 from kvstore.kvctl.formats import escaped
-from kvstore.kvctl.session import NoFields
 
 if TYPE_CHECKING:
     from kvstore.client import Client
@@ -33,7 +33,7 @@ class JobName(StrEnum):
 
 
 async def job_run(
-    session: NoFields,
+    context: NoFields,
     job: Annotated[JobName, typer.Argument(help="The job to run.")],
     keep: Annotated[
         int | None,
@@ -50,16 +50,16 @@ async def job_run(
     kvctl job run backup --keep 30
     """
     if job is JobName.CHECK:
-        await check(session)
+        await check(context)
         return
 
     if keep is None:
-        keep = await _default_keep(session.client)
-    task = await _run(session.client, BACKUP_QUEUE, "backup", {"keep": keep, "try_restore": try_restore})
+        keep = await _default_keep(context.client)
+    task = await _run(context.client, BACKUP_QUEUE, "backup", {"keep": keep, "try_restore": try_restore})
 
     row = _result(task)
     texts = {title: escaped(str(value)) for title, value in row.items()}
-    write_labelled(session, [row], [texts], titles=row.keys())
+    write_labelled(context, [row], [texts], titles=row.keys())
     if "error" in row:
         raise Failure(f"{job}: no member completed the job")
 

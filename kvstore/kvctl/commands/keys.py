@@ -1,7 +1,7 @@
 """The subcommands that read and write keys: put, get, del, txn and watch.
 
 A range is a first key and an exclusive end, which is None for a single key. `os.fsencode` recovers the exact bytes of
-an argument. The annotation `NoTable` is a `Session` that refuses `-w table`.
+an argument. The annotation `NoTable` is a `Context` that refuses `-w table`.
 """
 
 import asyncio
@@ -33,10 +33,10 @@ from kvstore.kvctl.arguments import (
     value_bytes,
 )
 from kvstore.kvctl.commands.ttl import parse_ttl
+from kvstore.kvctl.context import Context, NoTable
 from kvstore.kvctl.failures import Failure, usage
 from kvstore.kvctl.formats import flush, quote, say, text_of, write, write_table
 from kvstore.kvctl.printers import write_result
-from kvstore.kvctl.session import NoTable, Session
 from kvstore.kvctl.settings import WriteOut
 from kvstore.settings.values import seconds
 
@@ -55,7 +55,7 @@ VARIABLE_BYTES_MAX: Final = 120 << 10  # Linux starts no program with an environ
 
 
 async def put(
-    session: NoTable,
+    context: NoTable,
     key: Annotated[str, typer.Argument(help="The key.")],
     value: Annotated[str | None, typer.Argument(help="The value. Read from stdin if omitted or -.")] = None,
     lease: Annotated[str, typer.Option(help="Attach the key to this lease (a hexadecimal ID).")] = "0",
@@ -109,12 +109,12 @@ async def put(
     data = b"" if ignore_value else value_bytes(value)
     if conditions := _conditions(raw_key, if_absent, if_value, if_mod_revision):
         request = ops.put(raw_key, data, ttl=ttl_seconds, keep_ttl=keep_ttl, **options)
-        result = await put_if(session.client, conditions, request, idempotency_key)
+        result = await put_if(context.client, conditions, request, idempotency_key)
     else:
-        result = await session.client.put(
+        result = await context.client.put(
             raw_key, data, ttl=ttl_seconds, keep_ttl=keep_ttl, idempotency_key=idempotency_key, **options
         )
-    write_result(result, session.write_out)
+    write_result(result, context.write_out)
 
 
 def _conditions(key: bytes, absent: bool, value: str | None, mod_revision: int | None) -> "list[Compare]":
@@ -155,7 +155,7 @@ class Consistency(StrEnum):
 
 
 async def get(
-    session: Session,
+    context: Context,
     key: FirstKey,
     range_end: RangeEnd = None,
     range_end_option: RangeEndOption = None,
@@ -209,21 +209,21 @@ async def get(
     staleness = seconds(max_staleness, "get: --max-staleness")
     if staleness and consistency is Consistency.SERIALIZABLE:
         raise usage("get: --consistency=s accepts data of any age; omit either --max-staleness or --consistency")
-    if print_value_only and session.write_out is not WriteOut.SIMPLE:
+    if print_value_only and context.write_out is not WriteOut.SIMPLE:
         raise usage("get: --print-value-only works with -w simple only")
 
     first_key, end = key_and_range("get", key, range_end, range_end_option, prefix, from_key)
-    if raw and (end is not None or keys_only or count_only or session.write_out is not WriteOut.SIMPLE):
+    if raw and (end is not None or keys_only or count_only or context.write_out is not WriteOut.SIMPLE):
         raise usage("get: --raw prints the value of one key, so it takes no range, --keys-only, --count-only or -w")
     is_unsorted_range = end is not None and not sort_by and not order
     if only_readable and not is_unsorted_range:
         raise usage("get: --only-readable needs a range of keys, and cannot be sorted")
 
-    read: Callable[..., Awaitable[GetResult]] = session.client.get
+    read: Callable[..., Awaitable[GetResult]] = context.client.get
     if only_readable:
         from kvstore.kvctl.readable import get_readable
 
-        read = partial(get_readable, session.client)
+        read = partial(get_readable, context.client)
 
     result = await read(
         first_key,
@@ -238,27 +238,27 @@ async def get(
         serializable=consistency is Consistency.SERIALIZABLE,
     )
     if not raw:
-        _print_keys(session, result, count_only, print_value_only)
+        _print_keys(context, result, count_only, print_value_only)
     elif result.value is None:
         raise Failure(f"{quote(first_key)} does not exist")
     else:
         sys.stdout.buffer.write(result.value)
 
 
-def _print_keys(session: Session, result: GetResult, count_only: bool, print_value_only: bool) -> None:
-    if session.write_out is WriteOut.TABLE:
+def _print_keys(context: Context, result: GetResult, count_only: bool, print_value_only: bool) -> None:
+    if context.write_out is WriteOut.TABLE:
         write_table(printers.KV_TITLES, [printers.kv_row(kv, text_of(kv.value)) for kv in result.kvs])
-    elif session.write_out is WriteOut.SIMPLE and count_only:
+    elif context.write_out is WriteOut.SIMPLE and count_only:
         write(str(result.count))
     elif print_value_only:
         for kv in result.kvs:
             write(kv.value)
     else:
-        write_result(result, session.write_out)
+        write_result(result, context.write_out)
 
 
 async def del_(
-    session: NoTable,
+    context: NoTable,
     key: FirstKey,
     range_end: RangeEnd = None,
     range_end_option: RangeEndOption = None,
@@ -288,10 +288,10 @@ async def del_(
 
     first_key, end = key_and_range("del", key, range_end, range_end_option, prefix, from_key)
     if chunk_size and end is not None:
-        result = await _delete_in_chunks(session.client, first_key, end, chunk_size, prev_kv)
+        result = await _delete_in_chunks(context.client, first_key, end, chunk_size, prev_kv)
     else:
-        result = await session.client.delete(first_key, end, prev_kv=prev_kv, idempotency_key=idempotency_key)
-    write_result(result, session.write_out)
+        result = await context.client.delete(first_key, end, prev_kv=prev_kv, idempotency_key=idempotency_key)
+    write_result(result, context.write_out)
 
 
 async def _delete_in_chunks(client: "Client", first_key: bytes, end: bytes, size: int, prev_kv: bool) -> DeleteResult:
@@ -313,7 +313,7 @@ async def _delete_in_chunks(client: "Client", first_key: bytes, end: bytes, size
 
 
 async def txn(
-    session: NoTable,
+    context: NoTable,
     file: Annotated[
         Path | None, typer.Argument(help="File with the transaction. Read from stdin if omitted or -.")
     ] = None,
@@ -345,12 +345,12 @@ async def txn(
         lines = list(stdin_lines(prompt=False))  # too many are refused before the time is spent on parsing them
 
     comparisons, then, otherwise = parse(lines)
-    result = await session.client.txn(comparisons, then, otherwise, idempotency_key=idempotency_key)
-    write_result(result, session.write_out)
+    result = await context.client.txn(comparisons, then, otherwise, idempotency_key=idempotency_key)
+    write_result(result, context.write_out)
 
 
 async def watch(
-    session: NoTable,
+    context: NoTable,
     key: FirstKey,
     range_end: RangeEnd = None,
     command: Annotated[
@@ -385,8 +385,8 @@ async def watch(
     if command and not shutil.which(command[0]):
         raise usage(f"watch: {command[0]}: no such command; the words after -- are a command to run")
     first_key, end = key_and_range("watch", key, range_end, range_end_option, prefix, from_key)
-    show = WATCH_PRINTERS[session.write_out]
-    stream = session.client.watch(first_key, end, start_revision=rev, prev_kv=prev_kv, progress_notify=progress_notify)
+    show = WATCH_PRINTERS[context.write_out]
+    stream = context.client.watch(first_key, end, start_revision=rev, prev_kv=prev_kv, progress_notify=progress_notify)
     async with stream as responses:
         async for response in responses:
             show(response)

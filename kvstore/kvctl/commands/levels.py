@@ -9,10 +9,10 @@ import typer
 
 from kvstore.client.errors import Unimplemented
 from kvstore.client.types import FolderSize, prefix_end
+from kvstore.kvctl.context import NoFields, SimpleOrJson
 from kvstore.kvctl.copying import PAGE_KEYS_FIRST, PAGE_KEYS_MAX
 from kvstore.kvctl.failures import Failure, usage
 from kvstore.kvctl.formats import base64_text, size, text_of
-from kvstore.kvctl.session import NoFields, SimpleOrJson
 from kvstore.kvctl.tables import show_table
 
 if TYPE_CHECKING:
@@ -24,7 +24,7 @@ Separator: TypeAlias = Annotated[str, typer.Option(help="What separates the leve
 _PAGE_GROWTH: Final = 4  # a page has this many keys for each name that the previous page has yielded
 
 
-async def ls(session: SimpleOrJson, prefix: Folder = "", separator: Separator = "/") -> None:
+async def ls(context: SimpleOrJson, prefix: Folder = "", separator: Separator = "/") -> None:
     """List the keys and folders one level below a prefix.
 
     A folder stands for all keys that begin with it, and ends with the separator. A long list takes several reads, so a
@@ -36,8 +36,8 @@ async def ls(session: SimpleOrJson, prefix: Folder = "", separator: Separator = 
 
     kvctl ls config/
     """
-    async for name, is_folder in _level(session.client, os.fsencode(prefix), _separator_bytes(separator)):
-        session.show({"prefix" if is_folder else "key": base64_text(name)}, text_of(name))
+    async for name, is_folder in _level(context.client, os.fsencode(prefix), _separator_bytes(separator)):
+        context.show({"prefix" if is_folder else "key": base64_text(name)}, text_of(name))
 
 
 async def _level(client: "Client", prefix: bytes, separator: bytes) -> AsyncIterator[tuple[bytes, bool]]:
@@ -64,7 +64,7 @@ async def _level(client: "Client", prefix: bytes, separator: bytes) -> AsyncIter
 
 
 async def du(
-    session: NoFields,
+    context: NoFields,
     prefix: Folder = "",
     depth: Annotated[int, typer.Option(min=1, max=256, help="Show the folders this many levels below PREFIX.")] = 1,
     limit: Annotated[int, typer.Option(min=1, help="Print this many of the largest.")] = 20,
@@ -80,7 +80,7 @@ async def du(
 
     kvctl du config/ --depth 2
     """
-    sizes = session.client.sizes(os.fsencode(prefix), depth=depth, separator=_separator_bytes(separator))
+    sizes = context.client.sizes(os.fsencode(prefix), depth=depth, separator=_separator_bytes(separator))
     largest: list[FolderSize] = []
     total_keys = total_size = 0
     try:
@@ -94,13 +94,13 @@ async def du(
         raise Failure("this member cannot add up sizes; du needs kvstore 0.8 or newer, and etcd lacks it") from None
 
     largest = _largest(largest, limit)
-    if session.is_for_people:
+    if context.is_for_people:
         rows = [(size(folder.size), folder.keys, text_of(folder.name)) for folder in largest]
-        show_table(session, ("SIZE", "KEYS", "NAME"), [*rows, (size(total_size), total_keys, "(total)")])
+        show_table(context, ("SIZE", "KEYS", "NAME"), [*rows, (size(total_size), total_keys, "(total)")])
         return
     for folder in largest:
         document = {"name": base64_text(folder.name), "keys": folder.keys, "size": folder.size}
-        session.show(document, f"{folder.size}\t{folder.keys}\t{text_of(folder.name)}")
+        context.show(document, f"{folder.size}\t{folder.keys}\t{text_of(folder.name)}")
 
 
 def _largest(folders: list[FolderSize], count: int) -> list[FolderSize]:

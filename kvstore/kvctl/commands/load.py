@@ -15,9 +15,9 @@ import typer
 
 from kvstore.cli.progress import Progress
 from kvstore.client.errors import ClientError
+from kvstore.kvctl.context import Context, SimpleOrJson
 from kvstore.kvctl.failures import ExitCode, Failure, usage
 from kvstore.kvctl.formats import write
-from kvstore.kvctl.session import Session, SimpleOrJson
 from kvstore.kvctl.settings import Settings
 
 if TYPE_CHECKING:
@@ -79,11 +79,11 @@ class Outcome:
 
 
 @asynccontextmanager
-async def _load_clients(session: Session, count: int, prefix: str, compact: bool) -> "AsyncIterator[list[Client]]":
+async def _load_clients(context: Context, count: int, prefix: str, compact: bool) -> "AsyncIterator[list[Client]]":
     """Yield the clients for a load test. The prefix must be empty, and is cleared afterwards."""
     raw_prefix = os.fsencode(prefix)
     async with AsyncExitStack() as stack:
-        clients = [await stack.enter_async_context(session.new_client()) for _ in range(count)]
+        clients = [await stack.enter_async_context(context.new_client()) for _ in range(count)]
         if (await clients[0].get(raw_prefix, prefix=True, count_only=True)).count:
             raise Failure(f"{prefix} has keys; delete them with `kvctl del {prefix} --prefix` first")
         try:
@@ -123,7 +123,7 @@ async def put_all(clients: "list[Client]", prefix: bytes, count: int, rate: floa
 
 
 async def check_perf(
-    session: SimpleOrJson,
+    context: SimpleOrJson,
     load: Annotated[str, typer.Option(help="s, m, l or xl: 150, 1000, 8000 or 15000 puts per second.")] = "s",
     prefix: TestPrefix = "/etcdctl-check-perf/",
     duration: Annotated[int, typer.Option(min=1, help="Duration of the test in seconds.")] = 60,
@@ -141,7 +141,7 @@ async def check_perf(
     kvctl check perf --load m --auto-compact
     """
     rate, client_count = RATES[load_name(load)]
-    async with _load_clients(session, client_count, prefix, auto_compact) as clients:
+    async with _load_clients(context, client_count, prefix, auto_compact) as clients:
         with Progress("check perf", rate * duration) as progress:
             outcome = await put_all(clients, os.fsencode(prefix), rate * duration, rate, progress)
     lines, passed = evaluate(outcome, rate)
@@ -152,7 +152,7 @@ async def check_perf(
         "stddev_seconds": outcome.deviation,
         "errors": outcome.failures,
     }
-    session.show(document, *lines, "PASS" if passed else "FAIL")
+    context.show(document, *lines, "PASS" if passed else "FAIL")
     if not passed:
         raise typer.Exit(ExitCode.ERROR)
 
@@ -180,7 +180,7 @@ def evaluate(outcome: Outcome, rate: int) -> tuple[list[str], bool]:
 
 
 async def check_datascale(
-    session: SimpleOrJson,
+    context: SimpleOrJson,
     load: Annotated[str, typer.Option(help="s, m, l or xl: 10,000, 100,000, a million or three million keys.")] = "s",
     prefix: TestPrefix = "/etcdctl-check-datascale/",
     auto_compact: AutoCompact = False,
@@ -195,17 +195,17 @@ async def check_datascale(
     kvctl check datascale --load m --auto-compact
     """
     key_count, client_count = SCALES[load_name(load)]
-    async with _load_clients(session, client_count, prefix, auto_compact) as clients:
-        before = await asyncio.to_thread(resident_bytes, session.settings)
+    async with _load_clients(context, client_count, prefix, auto_compact) as clients:
+        before = await asyncio.to_thread(resident_bytes, context.settings)
         size = f"{key_count} key-value pairs, {VALUE_BYTES} bytes per key-value, {client_count} concurrent clients"
-        if not session.is_json:
+        if not context.is_json:
             write(f"Start data scale check for work load [{size}].")
         with Progress("check datascale", key_count) as progress:
             outcome = await put_all(clients, os.fsencode(prefix), key_count, UNLIMITED_RATE, progress)
-        after = await asyncio.to_thread(resident_bytes, session.settings)
+        after = await asyncio.to_thread(resident_bytes, context.settings)
     used_megabytes = (after - before) / (1 << 20)
     lines = outcome.failure_lines() or [f"PASS: Approximate system memory used : {used_megabytes:.2f} MB."]
-    session.show({"memory_megabytes": used_megabytes, "errors": outcome.failures}, *lines)
+    context.show({"memory_megabytes": used_megabytes, "errors": outcome.failures}, *lines)
     if outcome.failures:
         raise typer.Exit(ExitCode.ERROR)
 
@@ -217,19 +217,19 @@ def resident_bytes(settings: Settings) -> float:
         scheme = "https" if settings.asks_for_tls else "http"
         url = f"{scheme}://{url}"
 
-    context = None
+    tls = None
     if url.startswith("https://"):
         from kvstore.rpc.own_certificate import load_key_pair
         from kvstore.rpc.tls import client_context
 
-        context = client_context(settings.cacert)
+        tls = client_context(settings.cacert)
         if settings.cert is not None:
-            load_key_pair(context, settings.cert, settings.key)
+            load_key_pair(tls, settings.cert, settings.key)
         if settings.insecure_skip_tls_verify:
-            context.check_hostname = False
-            context.verify_mode = ssl.CERT_NONE
+            tls.check_hostname = False
+            tls.verify_mode = ssl.CERT_NONE
 
-    with urllib.request.urlopen(f"{url}/metrics", timeout=settings.command_timeout, context=context) as response:
+    with urllib.request.urlopen(f"{url}/metrics", timeout=settings.command_timeout, context=tls) as response:
         for line in response:
             if line.startswith(METRIC + b" "):  # the line is "NAME VALUE"
                 return float(line.split()[1])

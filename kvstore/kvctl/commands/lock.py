@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING, Annotated, Any, Final, TypeAlias, TypeVar
 
 import typer
 
+from kvstore.kvctl.context import Context, NoTable
 from kvstore.kvctl.failures import Failure, usage
 from kvstore.kvctl.formats import flush
 from kvstore.kvctl.printers import write_result
-from kvstore.kvctl.session import NoTable, Session
 
 if TYPE_CHECKING:
     from kvstore.client import Lock
@@ -79,7 +79,7 @@ async def wait_for_any(*futures: "asyncio.Future[Any]") -> None:
 
 
 async def lock(
-    session: NoTable,
+    context: NoTable,
     name: Annotated[str, typer.Argument(help="Name of the lock. The holder and each waiter have a key under NAME/.")],
     command: Annotated[
         list[str] | None,
@@ -108,12 +108,12 @@ async def lock(
     code = 0
     with catching_stop_signals() as stop_signal:
         async with AsyncExitStack() as stack:
-            acquiring = stack.enter_async_context(session.client.lock(os.fsencode(name), ttl))
+            acquiring = stack.enter_async_context(context.client.lock(os.fsencode(name), ttl))
             acquired_lock = await run_unless_stopped(stop_signal, acquiring)
             if command:
                 code = await run_locked(acquired_lock, command, stop_signal)
             else:
-                write_result(await session.client.get(acquired_lock.key), session.write_out)
+                write_result(await context.client.get(acquired_lock.key), context.write_out)
                 flush()
                 await _hold_until_stopped(stop_signal, acquired_lock, LOCK_LOST_MESSAGE)
     if code:
@@ -152,7 +152,7 @@ def terminate(process: asyncio.subprocess.Process) -> None:
 
 
 async def elect(
-    session: NoTable,
+    context: NoTable,
     name: Annotated[str, typer.Argument(help="Name of the election. Each candidate has a key under NAME/.")],
     proposal: Annotated[str | None, typer.Argument(help="The value to publish as leader, such as an address.")] = None,
     listen: Annotated[bool, typer.Option("--listen", "-l", help="Only observe: print each leader's proposal.")] = False,
@@ -171,23 +171,23 @@ async def elect(
     if listen == has_proposal:  # both were given, or neither was
         raise usage("elect: give either a proposal or --listen")
     if proposal is None:
-        await observe(session, os.fsencode(name))
+        await observe(context, os.fsencode(name))
     else:
-        await campaign(session, os.fsencode(name), os.fsencode(proposal))
+        await campaign(context, os.fsencode(name), os.fsencode(proposal))
 
 
-async def campaign(session: Session, name: bytes, proposal: bytes) -> None:
+async def campaign(context: Context, name: bytes, proposal: bytes) -> None:
     with catching_stop_signals() as stop_signal:
-        async with session.client.election(name) as election:
+        async with context.client.election(name) as election:
             await run_unless_stopped(stop_signal, election.campaign(proposal))
-            write_result(await session.client.get(election.key), session.write_out)
+            write_result(await context.client.get(election.key), context.write_out)
             flush()
             await _hold_until_stopped(stop_signal, election, LEADERSHIP_LOST_MESSAGE)
 
 
-async def observe(session: Session, name: bytes) -> None:
+async def observe(context: Context, name: bytes) -> None:
     from kvstore.client.recipes import lock_queue
 
-    async for leader in lock_queue.observe(session.client, name):
-        write_result(leader, session.write_out)
+    async for leader in lock_queue.observe(context.client, name):
+        write_result(leader, context.write_out)
         flush()

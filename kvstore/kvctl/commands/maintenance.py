@@ -6,18 +6,18 @@ import typer
 
 from kvstore.client.errors import ClientError
 from kvstore.client.types import Alarm, Header
+from kvstore.kvctl.context import Context, SimpleOrJson
 from kvstore.kvctl.endpoints import Cluster, targets
 from kvstore.kvctl.failures import ExitCode, Failure
 from kvstore.kvctl.formats import present, write, write_fields, write_json, write_table
 from kvstore.kvctl.printers import response_json, write_header_fields
-from kvstore.kvctl.session import Session, SimpleOrJson
 from kvstore.kvctl.settings import WriteOut
 
 Version = Annotated[str, typer.Argument(help="The target version, such as 3.5.")]
 
 
 async def compact(
-    session: Session,
+    context: Context,
     revision: Annotated[int, typer.Argument(help="The oldest revision to keep readable.")],
     physical: Annotated[
         bool,
@@ -34,11 +34,11 @@ async def compact(
 
     kvctl compact 1200
     """
-    await session.client.compact(revision, physical=physical)
+    await context.client.compact(revision, physical=physical)
     write(f"compacted revision {revision}")
 
 
-async def defrag(session: SimpleOrJson, cluster: Cluster = False) -> None:
+async def defrag(context: SimpleOrJson, cluster: Cluster = False) -> None:
     """Return freed disk space to the file system, one member at a time.
 
     This takes seconds for a few gigabytes. A kvstore member keeps serving in the meantime; an etcd member does not.
@@ -48,34 +48,34 @@ async def defrag(session: SimpleOrJson, cluster: Cluster = False) -> None:
     kvctl defrag --cluster --command-timeout=60s
     """
     failed = []
-    urls = await targets(session, cluster)
+    urls = await targets(context, cluster)
     for url in urls:
-        async with session.new_client((url,)) as client:
+        async with context.new_client((url,)) as client:
             try:
-                await client.defragment(url, timeout=session.settings.command_timeout)
+                await client.defragment(url, timeout=context.settings.command_timeout)
             except ClientError as error:
                 failed.append(f"{url}: {error.message}")
                 continue
-        if session.write_out is WriteOut.SIMPLE:
+        if context.write_out is WriteOut.SIMPLE:
             write(f"Finished defragmenting etcd member[{url}]")
     if failed:
         text = f"{len(failed)} of {len(urls)} members were not defragmented ({'; '.join(failed)})"
         raise Failure(f"{text}; try again, with a longer --command-timeout", ExitCode.ERROR)
-    session.show({})  # prints only with -w json
+    context.show({})  # prints only with -w json
 
 
-async def alarm_list(session: Session) -> None:
+async def alarm_list(context: Context) -> None:
     """List the alarms: NOSPACE if a member has exceeded its quota, CORRUPT if its data is corrupt.
 
     Example:
 
     kvctl alarm list -w table
     """
-    active = await session.client.alarms()
-    write_alarms(active.header, active.alarms, session.write_out)
+    active = await context.client.alarms()
+    write_alarms(active.header, active.alarms, context.write_out)
 
 
-async def alarm_disarm(session: Session) -> None:
+async def alarm_disarm(context: Context) -> None:
     """Clear all alarms, so that writes are accepted again.
 
     Free space first with `kvctl compact` and `kvctl defrag`, or the next write raises NOSPACE again. The command prints
@@ -86,26 +86,26 @@ async def alarm_disarm(session: Session) -> None:
     kvctl alarm disarm
     """
     cleared: list[Alarm] = []
-    active = await session.client.alarms()
+    active = await context.client.alarms()
     header = active.header
     for alarm in active.alarms:
-        response = await session.client.alarm_disarm(alarm)
+        response = await context.client.alarm_disarm(alarm)
         header = response.header
         cleared += response.alarms
-    write_alarms(header, tuple(cleared), session.write_out)
+    write_alarms(header, tuple(cleared), context.write_out)
 
 
-async def downgrade_validate(session: SimpleOrJson, version: Version) -> None:
+async def downgrade_validate(context: SimpleOrJson, version: Version) -> None:
     """Check whether the cluster can be downgraded to a version, which must be one minor version lower.
 
     Example:
 
     kvctl downgrade validate 3.6
     """
-    await _downgrade(session, "validate", version)
+    await _downgrade(context, "validate", version)
 
 
-async def downgrade_enable(session: SimpleOrJson, version: Version) -> None:
+async def downgrade_enable(context: SimpleOrJson, version: Version) -> None:
     """Start a downgrade, so that members can be replaced with the older version one by one.
 
     The downgrade completes when all members run the older version. `kvctl downgrade cancel` cancels it.
@@ -114,23 +114,23 @@ async def downgrade_enable(session: SimpleOrJson, version: Version) -> None:
 
     kvctl downgrade enable 3.6
     """
-    await _downgrade(session, "enable", version)
+    await _downgrade(context, "enable", version)
 
 
-async def downgrade_cancel(session: SimpleOrJson) -> None:
+async def downgrade_cancel(context: SimpleOrJson) -> None:
     """Cancel a downgrade that is in progress.
 
     Example:
 
     kvctl downgrade cancel
     """
-    await _downgrade(session, "cancel")
+    await _downgrade(context, "cancel")
 
 
-async def _downgrade(session: Session, action: Literal["validate", "enable", "cancel"], version: str = "") -> None:
-    result = await session.client.downgrade(action, version)
+async def _downgrade(context: Context, action: Literal["validate", "enable", "cancel"], version: str = "") -> None:
+    result = await context.client.downgrade(action, version)
     line = f"Downgrade {action} success, cluster version {result.version}"
-    session.show(response_json(result.header, version=result.version), line)
+    context.show(response_json(result.header, version=result.version), line)
 
 
 def write_alarms(header: Header, alarms: tuple[Alarm, ...], write_out: WriteOut) -> None:

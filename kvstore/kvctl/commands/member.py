@@ -9,11 +9,11 @@ import typer
 from kvstore.client.errors import NotFound, Unavailable
 from kvstore.client.types import Header, Member, MemberList, PeerList, Status
 from kvstore.errors import LEADER_CHANGED
+from kvstore.kvctl.context import Context, SimpleOrJson
 from kvstore.kvctl.endpoints import Cluster, query_each, raise_failures, targets
 from kvstore.kvctl.failures import Failure, usage
 from kvstore.kvctl.formats import escaped, present, quote, write, write_fields, write_json
 from kvstore.kvctl.printers import response_json, write_header_fields
-from kvstore.kvctl.session import Session, SimpleOrJson
 from kvstore.kvctl.settings import WriteOut
 from kvstore.settings.values import seconds
 
@@ -29,18 +29,18 @@ _VOTER_COUNT: Final = re.compile(r"[1-9][0-9]{0,3}")  # 1 to 9999
 IdOrName = Annotated[str, typer.Argument(help="The member's name, or its ID in hexadecimal.")]
 
 
-async def member_list(session: Session) -> None:
+async def member_list(context: Context) -> None:
     """List the members of the cluster.
 
     Example:
 
     kvctl member list -w table
     """
-    result = await session.client.member_list()
-    if session.write_out is WriteOut.FIELDS:
+    result = await context.client.member_list()
+    if context.write_out is WriteOut.FIELDS:
         _write_member_fields(result)
     else:
-        session.show_rows(members_json(result.header, result.members), TITLES, map(_row, result.members))
+        context.show_rows(members_json(result.header, result.members), TITLES, map(_row, result.members))
 
 
 def _row(member: Member) -> tuple[object, ...]:
@@ -63,7 +63,7 @@ def _write_member_fields(result: MemberList) -> None:
 
 
 async def member_add(
-    session: SimpleOrJson,
+    context: SimpleOrJson,
     name: Annotated[str, typer.Argument(help="Name of the new member.")],
     peer_urls: Annotated[str, typer.Option(help="The new member's peer URLs, comma-separated.")],
     learner: Annotated[
@@ -77,8 +77,8 @@ async def member_add(
     kvctl member add m4 --peer-urls=https://10.0.0.4:2380 --learner
     """
     urls = split_urls(peer_urls)
-    result = await session.client.member_add(urls, learner=learner)
-    if session.is_json:
+    result = await context.client.member_add(urls, learner=learner)
+    if context.is_json:
         write_json(members_json(result.header, result.members, member=member_json(result.member)))
         return
     write(f"Member {result.member.id:16x} added to cluster {result.header.cluster_id:16x}")
@@ -134,7 +134,7 @@ def _ids_named(result: MemberList, name: str, *, unless_id: int | None) -> list[
 
 
 async def member_voters(
-    session: SimpleOrJson,
+    context: SimpleOrJson,
     number: Annotated[str, typer.Argument(help="The target number of voters, or `any` for no target.")] = "",
 ) -> None:
     """Show or set the target number of voting members.
@@ -149,16 +149,16 @@ async def member_voters(
     kvctl member voters 3
     """
     if number == ANY:
-        await session.client.set_voters(None)
+        await context.client.set_voters(None)
     elif _VOTER_COUNT.fullmatch(number):
-        await session.client.set_voters(int(number))
+        await context.client.set_voters(int(number))
     elif number:
         raise usage(f"member voters: {number!r} is not a number of members, such as 3, or {ANY}")
 
-    cluster = await session.client.peers()
+    cluster = await context.client.peers()
     target = cluster.voters_wanted
     voters = len(cluster.voters)
-    session.show({"wanted": target, "voters": voters}, f"wanted: {target or ANY}, now: {voters}")
+    context.show({"wanted": target, "voters": voters}, f"wanted: {target or ANY}, now: {voters}")
     names = _without_way_back(cluster)
     if names:
         print(
@@ -178,7 +178,7 @@ def _without_way_back(cluster: PeerList) -> list[str]:
 
 
 async def member_invite(
-    session: SimpleOrJson,
+    context: SimpleOrJson,
     ttl: Annotated[str, typer.Option(help="How long the token is valid, such as 10m or 24h.")] = "1h",
 ) -> None:
     """Print a join token that admits one new member, if the peer ports require no certificate.
@@ -190,24 +190,24 @@ async def member_invite(
     ttl_seconds = round(seconds(ttl, "--ttl"))
     if ttl_seconds < 1:
         raise usage("--ttl must be at least one second")
-    token = await session.client.member_invite(ttl_seconds)
-    session.show({"token": token}, token)
+    token = await context.client.member_invite(ttl_seconds)
+    context.show({"token": token}, token)
 
 
-async def member_promote(session: SimpleOrJson, member: IdOrName) -> None:
+async def member_promote(context: SimpleOrJson, member: IdOrName) -> None:
     """Promote a learner that has caught up with the leader to a voter.
 
     Example:
 
     kvctl member promote m4
     """
-    target = await member_id(session.client, member)
-    result = await session.client.member_promote(target)
-    _show_change(session, result, target, "promoted in")
+    target = await member_id(context.client, member)
+    result = await context.client.member_promote(target)
+    _show_change(context, result, target, "promoted in")
 
 
 async def member_update(
-    session: SimpleOrJson,
+    context: SimpleOrJson,
     member: IdOrName,
     peer_urls: Annotated[str, typer.Option(help="The member's new peer URLs, comma-separated.")],
 ) -> None:
@@ -218,12 +218,12 @@ async def member_update(
     kvctl member update m3 --peer-urls=https://10.0.0.9:2380
     """
     urls = split_urls(peer_urls)
-    target = await member_id(session.client, member)
-    result = await session.client.member_update(target, urls)
-    _show_change(session, result, target, "updated in")
+    target = await member_id(context.client, member)
+    result = await context.client.member_update(target, urls)
+    _show_change(context, result, target, "updated in")
 
 
-async def member_remove(session: SimpleOrJson, member: IdOrName) -> None:
+async def member_remove(context: SimpleOrJson, member: IdOrName) -> None:
     """Remove a member permanently. Its process exits, and its ID is never reused.
 
     Examples:
@@ -232,9 +232,9 @@ async def member_remove(session: SimpleOrJson, member: IdOrName) -> None:
 
     kvctl member remove 8e9e05c52164694d
     """
-    target = await member_id(session.client, member)
-    result = await removed(session.client, target)
-    _show_change(session, result, target, "removed from")
+    target = await member_id(context.client, member)
+    result = await removed(context.client, target)
+    _show_change(context, result, target, "removed from")
 
 
 async def removed(client: "Client", member: int) -> MemberList:
@@ -251,7 +251,7 @@ async def removed(client: "Client", member: int) -> MemberList:
 
 
 async def move_leader(
-    session: SimpleOrJson,
+    context: SimpleOrJson,
     member: Annotated[str, typer.Argument(help="The new leader's name, or its ID in hexadecimal.")],
     cluster: Cluster = False,
 ) -> None:
@@ -263,19 +263,19 @@ async def move_leader(
 
     kvctl move-leader m2 --cluster
     """
-    urls = await targets(session, cluster)
-    responses = await query_each(session, urls, lambda client, url: client.status(url))
+    urls = await targets(context, cluster)
+    responses = await query_each(context, urls, lambda client, url: client.status(url))
     leaders = [(url, status) for url, status in responses if isinstance(status, Status) and status.is_leader]
     if not leaders:
         if not any(isinstance(status, Status) for _, status in responses):
-            await raise_failures(session, "status", responses)
+            await raise_failures(context, "status", responses)
         raise Failure(f"the leader is not among {', '.join(urls)}; add its endpoint, or use --cluster")
 
     url, status = leaders[0]
-    async with session.new_client((url,)) as client:
+    async with context.new_client((url,)) as client:
         target = await member_id(client, member)
         await client.move_leader(target)
-    session.show({}, f"Leadership transferred from {status.header.member_id:x} to {target:x}")
+    context.show({}, f"Leadership transferred from {status.header.member_id:x} to {target:x}")
 
 
 def member_json(member: Member) -> dict[str, Any]:
@@ -292,6 +292,6 @@ def members_json(header: Header, members: tuple[Member, ...], **fields: Any) -> 
     return response_json(header, **fields, members=[member_json(member) for member in members])
 
 
-def _show_change(session: Session, result: MemberList, member: int, change: str) -> None:
+def _show_change(context: Context, result: MemberList, member: int, change: str) -> None:
     line = f"Member {member:16x} {change} cluster {result.header.cluster_id:16x}"
-    session.show(members_json(result.header, result.members), line)
+    context.show(members_json(result.header, result.members), line)

@@ -8,16 +8,16 @@ from typing import Annotated, Final
 
 import typer
 
+from kvstore.kvctl.context import Context
 from kvstore.kvctl.failures import usage
 from kvstore.kvctl.formats import flush, write
 from kvstore.kvctl.other_cluster import other_cluster
-from kvstore.kvctl.session import Session
 
 REPORT_SECONDS: Final = 30.0
 
 
 async def make_mirror(
-    session: Session,
+    context: Context,
     destination: Annotated[str, typer.Argument(help="Endpoints of the destination cluster: host:port,...")],
     prefix: Annotated[str, typer.Option(help="Copy only the keys with this prefix.")] = "",
     dest_prefix: Annotated[
@@ -63,8 +63,8 @@ async def make_mirror(
     if (dest_cert is None) != (dest_key is None):
         raise usage("make-mirror: --dest-cert and --dest-key must be given together")
 
-    async with other_cluster(session, "make-mirror", destination, dest_cacert, dest_cert, dest_key) as target:
-        mirror = Mirror(session.client, target, os.fsencode(prefix), os.fsencode(target_prefix), max_txn_ops, ttls)
+    async with other_cluster(context, "make-mirror", destination, dest_cacert, dest_cert, dest_key) as target:
+        mirror = Mirror(context.client, target, os.fsencode(prefix), os.fsencode(target_prefix), max_txn_ops, ttls)
 
         async def report() -> None:
             write(str(mirror.total))

@@ -8,10 +8,10 @@ import typer
 
 from kvstore.client.errors import Unavailable, Unimplemented
 from kvstore.client.types import Peer, PeerList
+from kvstore.kvctl.context import Context
 from kvstore.kvctl.failures import Failure
 from kvstore.kvctl.formats import escaped, flush, present, quote, write, write_json
 from kvstore.kvctl.printers import response_json, write_header_fields
-from kvstore.kvctl.session import Session
 from kvstore.kvctl.settings import WriteOut
 from kvstore.kvctl.tables import show_table
 
@@ -21,7 +21,7 @@ CLEAR: Final = "\x1b[H\x1b[J"  # clears the terminal
 
 
 async def peers(
-    session: Session,
+    context: Context,
     watch: Annotated[
         bool,
         typer.Option("--watch", help="Refresh until Ctrl-C. Without a terminal, print only when something changes."),
@@ -38,16 +38,16 @@ async def peers(
     kvctl peers --watch
     """
     previous: list[Any] = []
-    redraws_screen = watch and sys.stdout.isatty() and session.is_for_people
+    redraws_screen = watch and sys.stdout.isatty() and context.is_for_people
     while True:
         try:
-            cluster = await session.client.peers()
+            cluster = await context.client.peers()
         except Unimplemented:
             raise Failure("this server has no `kvctl peers`: it is etcd") from None
         except Unavailable as error:
             if not watch:
                 raise
-            print(await session.reason(error), file=sys.stderr)
+            print(await context.reason(error), file=sys.stderr)
             await asyncio.sleep(POLL_SECONDS)
             continue
         shortage = _shortage(cluster)
@@ -55,7 +55,7 @@ async def peers(
         if redraws_screen:
             sys.stdout.buffer.write(CLEAR.encode())
         if redraws_screen or current != previous:
-            _write(session, cluster)
+            _write(context, cluster)
             flush()
             if shortage:
                 print(shortage, file=sys.stderr)
@@ -81,13 +81,13 @@ def _stable_fields(peer: Peer) -> tuple[Any, ...]:
     return peer.member.id, peer.member.name, _role(peer), peer.version, peer.zone, links, condition
 
 
-def _write(session: Session, cluster: PeerList) -> None:
+def _write(context: Context, cluster: PeerList) -> None:
     names = {peer.member.id: escaped(peer.member.name) or f"{peer.member.id:x}" for peer in cluster.peers}
-    if session.is_json:
+    if context.is_json:
         write_json(response_json(cluster.header) | {"peers": [_json(peer, names) for peer in cluster.peers]})
-    elif session.is_for_people:
-        show_table(session, TITLES, [_row(peer, names) for peer in cluster.peers])
-    elif session.write_out is WriteOut.FIELDS:
+    elif context.is_for_people:
+        show_table(context, TITLES, [_row(peer, names) for peer in cluster.peers])
+    elif context.write_out is WriteOut.FIELDS:
         write_header_fields(cluster.header)
         for peer in cluster.peers:
             for title, text in zip(TITLES, _row(peer, names), strict=True):

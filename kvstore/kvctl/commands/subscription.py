@@ -18,9 +18,9 @@ from kvstore.kvctl.arguments import Prefix
 from kvstore.kvctl.changes import from_arguments, point_option
 from kvstore.kvctl.commands.task.output import last_line, record_json
 from kvstore.kvctl.commands.topic import message_json, message_line, message_row
+from kvstore.kvctl.context import Context, NoFields, SimpleOrJson
 from kvstore.kvctl.failures import Failure, usage
 from kvstore.kvctl.formats import escaped, present, text_of, write, write_json
-from kvstore.kvctl.session import NoFields, Session, SimpleOrJson
 from kvstore.kvctl.tables import open_table, show_table
 
 if TYPE_CHECKING:
@@ -46,7 +46,7 @@ _NAMES_FOR_SCRIPTS: Final = {"dead_letters": "parked", "consumers": "readers"}
 Name = Annotated[str, typer.Argument(help="The name of the subscription.")]
 
 
-async def subscription_list(session: Session) -> None:
+async def subscription_list(context: Context) -> None:
     """List the consumer groups and ordered subscriptions, with their backlog.
 
     The consumers include those on standby. Output for scripts calls them "readers", and the dead letters "parked".
@@ -55,13 +55,13 @@ async def subscription_list(session: Session) -> None:
 
     kvctl subscription list -w table
     """
-    subscriptions = await session.client.tasks.subscriptions()
-    if session.is_for_people:
-        show_table(session, TITLES, map(_row, subscriptions))
+    subscriptions = await context.client.tasks.subscriptions()
+    if context.is_for_people:
+        show_table(context, TITLES, map(_row, subscriptions))
         return
     for subscription in subscriptions:
         document = {_NAMES_FOR_SCRIPTS.get(name, name): value for name, value in record_json(subscription).items()}
-        session.show(document, _line(subscription))
+        context.show(document, _line(subscription))
 
 
 def _line(subscription: "SubscriptionInfo") -> str:
@@ -127,7 +127,7 @@ def _has_unknown_keys(subscription: "SubscriptionInfo") -> bool:
 
 
 async def subscription_set(
-    session: SimpleOrJson,
+    context: SimpleOrJson,
     name: Name,
     key: Annotated[str, typer.Argument(help="Consume the changes to this key.", show_default=False)] = "",
     prefix: Prefix = False,
@@ -183,7 +183,7 @@ async def subscription_set(
 
     start: dict[str, Any] = from_arguments(from_)
     try:
-        await session.client.set_subscription(
+        await context.client.set_subscription(
             name,
             os.fsencode(key),
             ordered=ordered,
@@ -200,7 +200,7 @@ async def subscription_set(
 
 
 async def subscription_dead_letters(
-    session: NoFields,
+    context: NoFields,
     name: Name,
     ids: Annotated[
         list[str] | None, typer.Argument(metavar="[ID]...", help="Select only these dead letters.", show_default=False)
@@ -222,19 +222,19 @@ async def subscription_dead_letters(
         raise usage("subscription dead-letters: give either --retry or --discard")
 
     skipped: Counter[str] = Counter()  # the number of refused retries, by reason
-    with open_table(session, DEAD_LETTER_TITLES) as add_row:
-        async for letter in session.client.dead_letters(name, *(ids or ())):
-            if session.is_for_people:
+    with open_table(context, DEAD_LETTER_TITLES) as add_row:
+        async for letter in context.client.dead_letters(name, *(ids or ())):
+            if context.is_for_people:
                 add_row(_dead_letter_row(letter))
             else:
-                _print_dead_letter(session, letter)
+                _print_dead_letter(context, letter)
             if retry:
                 try:
-                    await session.client.tasks.retry(letter.id)
+                    await context.client.tasks.retry(letter.id)
                 except PreconditionFailed as error:
                     skipped[error.message] += 1
             elif discard:
-                await session.client.tasks.dismiss(letter.id, if_state="failed")  # unless it has been retried
+                await context.client.tasks.dismiss(letter.id, if_state="failed")  # unless it has been retried
 
     if skipped:
         raise Failure("; ".join(f"skipped {number}: {reason}" for reason, number in skipped.items()))
@@ -246,8 +246,8 @@ def _dead_letter_row(letter: "DeadLetter") -> tuple[str, ...]:
     return letter.id, *content, last_line(letter.error)
 
 
-def _print_dead_letter(session: Session, letter: "DeadLetter") -> None:
-    if session.is_json:
+def _print_dead_letter(context: Context, letter: "DeadLetter") -> None:
+    if context.is_json:
         document = present(id=letter.id, error=letter.error, attempts=letter.attempts)
         if letter.message:
             document |= message_json(letter.message)
@@ -257,6 +257,6 @@ def _print_dead_letter(session: Session, letter: "DeadLetter") -> None:
         write(f"{escaped(letter.id)}\t{content}\t{escaped(last_line(letter.error))}")
 
 
-async def subscription_delete(session: SimpleOrJson, name: Name) -> None:
+async def subscription_delete(context: SimpleOrJson, name: Name) -> None:
     """Delete a subscription with its offset and dead letters. The messages remain in their topic."""
-    await session.client.tasks.delete_subscription(name)
+    await context.client.tasks.delete_subscription(name)

@@ -7,14 +7,14 @@ import typer
 from kvstore.client.errors import Unimplemented
 from kvstore.client.types import ClusterTime
 from kvstore.kvctl.changes import iso_time
+from kvstore.kvctl.context import NoFields
 from kvstore.kvctl.failures import Failure
 from kvstore.kvctl.formats import escaped, write, write_json
-from kvstore.kvctl.session import NoFields
 from kvstore.kvctl.tables import show_table
 
 
 async def time(
-    session: NoFields,
+    context: NoFields,
     correct: Annotated[
         bool,
         typer.Option("--correct", help="Set the cluster time back or forward to the members' clocks. Requires root."),
@@ -38,12 +38,12 @@ async def time(
     kvctl time --correct
     """
     try:
-        seconds_set_back = await session.client.correct_time() if correct else None
-        cluster = await session.client.cluster_time()
+        seconds_set_back = await context.client.correct_time() if correct else None
+        cluster = await context.client.cluster_time()
     except Unimplemented:
         raise Failure("this server has no `kvctl time`: it is etcd") from None
 
-    if session.is_json:
+    if context.is_json:
         document = _json(cluster)
         if seconds_set_back is not None:
             document["corrected_seconds"] = seconds_set_back
@@ -59,8 +59,8 @@ async def time(
     if not cluster.is_agreed:
         write("no majority of the voters agrees on the time")
     rows = [(f"{clock.member.id:x}", escaped(clock.member.name), _difference(clock.skew)) for clock in cluster.clocks]
-    if session.is_for_people:
-        show_table(session, ("ID", "NAME", "SKEW"), rows)
+    if context.is_for_people:
+        show_table(context, ("ID", "NAME", "SKEW"), rows)
     else:
         for row in rows:
             write(", ".join(row))

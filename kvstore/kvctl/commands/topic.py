@@ -12,26 +12,26 @@ from kvstore.common.topics import foreign_syntax, topic_key
 from kvstore.kvctl.arguments import Headers, parse_headers, value_bytes
 from kvstore.kvctl.changes import Partial, from_arguments, iso_time, point_option
 from kvstore.kvctl.commands.access.quota import BYTES_MAX, byte_limit
+from kvstore.kvctl.context import NoFields, SimpleOrJson
 from kvstore.kvctl.failures import as_usage, usage
 from kvstore.kvctl.formats import base64_text, duration, escaped, flush, present, say, size, text_of
-from kvstore.kvctl.session import NoFields, SimpleOrJson
 from kvstore.kvctl.tables import show_table
 
 if TYPE_CHECKING:
     from kvstore.client import TopicLimits
 
 
-async def topic_list(session: NoFields) -> None:
+async def topic_list(context: NoFields) -> None:
     """List all topics that have messages."""
-    names = await session.client.topics()
-    if session.is_for_people:
-        show_table(session, ("TOPIC",), [(name,) for name in names])
+    names = await context.client.topics()
+    if context.is_for_people:
+        show_table(context, ("TOPIC",), [(name,) for name in names])
     else:
-        session.show(names, *map(escaped, names))
+        context.show(names, *map(escaped, names))
 
 
 async def topic_publish(
-    session: SimpleOrJson,
+    context: SimpleOrJson,
     topic: Annotated[
         str,
         typer.Argument(
@@ -59,16 +59,16 @@ async def topic_publish(
     headers = parse_headers("topic publish", header)
     name, _, key = topic.partition("/")
     with as_usage("topic publish: "):
-        client = session.client
+        client = context.client
         data = value_bytes(value)
         result = await client.publish(name, data, key=os.fsencode(key), headers=headers, id=id_, expected=expected)
-    if result.repeated and not session.is_json:
+    if result.repeated and not context.is_json:
         say(f"nothing was published, because the message of revision {result.revision} has the same ID")
-    session.show({"revision": result.revision, "repeated": result.repeated}, str(result.revision))
+    context.show({"revision": result.revision, "repeated": result.repeated}, str(result.revision))
 
 
 async def topic_follow(
-    session: SimpleOrJson,
+    context: SimpleOrJson,
     topic: Annotated[str, typer.Argument(help="The name of the topic.")],
     from_: Annotated[str, point_option("--from", "First print the messages since this point")] = "",
     partial: Partial = False,
@@ -85,24 +85,24 @@ async def topic_follow(
         topic_prefix = topic_key(topic)
     # The name looks like another system's wildcard pattern. Accept it only if a topic really has this name.
     if foreign_syntax(topic):
-        messages = await session.client.get(topic_prefix, prefix=True, limit=1, keys_only=True)
+        messages = await context.client.get(topic_prefix, prefix=True, limit=1, keys_only=True)
         if not messages.kvs:
             raise usage(f"topic follow: there is no topic {topic!r}, and this command does not take patterns")
 
     start = from_arguments(from_)
     if not start:
         # Without --from, start after the current revision. This read only serves to learn that revision.
-        current = await session.client.get(topic_prefix)
+        current = await context.client.get(topic_prefix)
         start = {"from_revision": current.header.revision + 1}
-    async for item in session.client.follow(topic_prefix, prefix=True, **start, only="PUT", partial=partial):
+    async for item in context.client.follow(topic_prefix, prefix=True, **start, only="PUT", partial=partial):
         if isinstance(item, Change):
             message = Message.of(item)
-            session.show(message_json(message), message_line(message))
+            context.show(message_json(message), message_line(message))
             flush()
 
 
 async def topic_limit(
-    session: NoFields,
+    context: NoFields,
     topic: Annotated[str, typer.Argument(help="The name of the topic. If omitted, all limits are printed.")] = "",
     max_age: Annotated[str | None, typer.Option(help="Age of the oldest message, such as 12h.")] = None,
     max_bytes: Annotated[str | None, typer.Option(help="Size of the messages, such as 500MB.")] = None,
@@ -126,7 +126,7 @@ async def topic_limit(
     """
     size_limit = byte_limit("topic limit", max_bytes)
     age = _parse_age(max_age)
-    client = session.client
+    client = context.client
     if (age, size_limit, max_messages, keep_keys) == (None, None, None, None):
         quotas = await client.quotas()
         topics = [limits for limits in quotas.topics if not topic or limits.topic == topic]
@@ -135,10 +135,10 @@ async def topic_limit(
             topic, max_age=age, max_bytes=size_limit, max_messages=max_messages, keep_keys=keep_keys
         )
         topics = [changed]
-    if session.is_for_people:
-        show_table(session, ("TOPIC", "MAX AGE", "MAX BYTES", "MAX MESSAGES", "KEEPS KEYS"), map(_limits_row, topics))
+    if context.is_for_people:
+        show_table(context, ("TOPIC", "MAX AGE", "MAX BYTES", "MAX MESSAGES", "KEEPS KEYS"), map(_limits_row, topics))
     else:
-        session.show(list(map(_limits_json, topics)), *map(_limits_line, topics))
+        context.show(list(map(_limits_json, topics)), *map(_limits_line, topics))
 
 
 def _parse_age(text: str | None) -> float | None:

@@ -8,9 +8,9 @@ import typer
 
 from kvstore.client.types import ExpireResult, IncrementResult, TtlResult
 from kvstore.kvctl.arguments import IdempotencyKey
+from kvstore.kvctl.context import Context, NoTable
 from kvstore.kvctl.failures import Failure, usage
 from kvstore.kvctl.printers import write_result
-from kvstore.kvctl.session import NoTable, Session
 from kvstore.settings.values import seconds
 
 if TYPE_CHECKING:
@@ -37,16 +37,16 @@ def new_ttl(text: str | None, persist: bool) -> float | None:
     return parse_ttl(text, "expire")
 
 
-async def _run(session: Session, operation: "AnyRequest", key: str) -> None:
+async def _run(context: Context, operation: "AnyRequest", key: str) -> None:
     """Run the operation in a txn, because a txn's result has the header that the JSON output needs."""
-    txn_result = await session.client.txn(then=[operation])
+    txn_result = await context.client.txn(then=[operation])
     result = replace(txn_result.responses[0], header=txn_result.header)
     if isinstance(result, ExpireResult | TtlResult) and not result.exists:
         raise Failure(f"there is no key {key}")
-    write_result(result, session.write_out)
+    write_result(result, context.write_out)
 
 
-async def ttl(session: NoTable, key: Key) -> None:
+async def ttl(context: NoTable, key: Key) -> None:
     """Print the seconds until a key expires, or "no TTL". Fails if the key does not exist.
 
     Example:
@@ -55,11 +55,11 @@ async def ttl(session: NoTable, key: Key) -> None:
     """
     from kvstore.client import txn
 
-    await _run(session, txn.ttl(os.fsencode(key)), key)
+    await _run(context, txn.ttl(os.fsencode(key)), key)
 
 
 async def expire(
-    session: NoTable,
+    context: NoTable,
     key: Key,
     duration: Annotated[str | None, typer.Argument(help="The new TTL, such as 30s or 12h.")] = None,
     persist: Annotated[bool, typer.Option("--persist", help="Remove the TTL, so that the key stays.")] = False,
@@ -74,11 +74,11 @@ async def expire(
     """
     from kvstore.client import txn
 
-    await _run(session, txn.expire(os.fsencode(key), new_ttl(duration, persist)), key)
+    await _run(context, txn.expire(os.fsencode(key), new_ttl(duration, persist)), key)
 
 
 async def increment(
-    session: NoTable,
+    context: NoTable,
     key: Key,
     by: Annotated[int, typer.Option(help="The amount to add, which may be negative.")] = 1,
     minimum: Annotated[int | None, typer.Option(help="Fail if the new number would be below this.")] = None,
@@ -100,5 +100,5 @@ async def increment(
     operation = txn.increment(os.fsencode(key), by, minimum=minimum, maximum=maximum, ttl=ttl_seconds)
     # Unlike `_run`, this sends a plain increment. Wrapped in a txn, the request would not count as a repeat of another
     # client's increment with the same idempotency key.
-    response = await session.client._increment(operation, idempotency_key)
-    write_result(IncrementResult.of(response), session.write_out)
+    response = await context.client._increment(operation, idempotency_key)
+    write_result(IncrementResult.of(response), context.write_out)

@@ -9,7 +9,7 @@ from subprocess import Popen
 import pytest
 
 from kvstore.kvctl import tables
-from kvstore.kvctl.session import Session
+from kvstore.kvctl.context import Context
 from kvstore.kvctl.settings import resolve
 from tests.kvstore.kvctl import in_process
 from tests.kvstore.kvctl.processes import BIN, environment
@@ -52,7 +52,7 @@ def terminal(monkeypatch):
 
 @pytest.fixture
 def session(tmp_path):
-    return Session(resolve({}, {"XDG_CONFIG_HOME": str(tmp_path)}))
+    return Context(resolve({}, {"XDG_CONFIG_HOME": str(tmp_path)}))
 
 
 async def test_own_lists_are_tables_only_on_a_terminal(app, kvctl, terminal, monkeypatch, tmp_path):

@@ -6,13 +6,13 @@ import typer
 
 from kvstore.client.errors import PreconditionFailed
 from kvstore.errors import ROLE_EXISTS, ROOT_ROLE_NOT_EXIST
+from kvstore.kvctl.context import SimpleOrJson
 from kvstore.kvctl.failures import usage
 from kvstore.kvctl.formats import escaped, say
 from kvstore.kvctl.printers import response_json
-from kvstore.kvctl.session import SimpleOrJson
 
 
-async def auth_enable(session: SimpleOrJson) -> None:
+async def auth_enable(context: SimpleOrJson) -> None:
     """Enable authentication, so that every request requires a user.
 
     The user root must exist, and is granted the root role if necessary.
@@ -23,7 +23,7 @@ async def auth_enable(session: SimpleOrJson) -> None:
 
     kvctl auth enable
     """
-    client = session.client
+    client = context.client
     try:
         header = await client.auth.enable()
     except PreconditionFailed as error:
@@ -37,29 +37,29 @@ async def auth_enable(session: SimpleOrJson) -> None:
                 raise
         await client.auth.user_grant_role("root", "root")
         header = await client.auth.enable()
-    session.show(response_json(header), "Authentication Enabled")
+    context.show(response_json(header), "Authentication Enabled")
 
 
-async def auth_disable(session: SimpleOrJson) -> None:
+async def auth_disable(context: SimpleOrJson) -> None:
     """Disable authentication, which gives every client full access. Users and roles are kept.
 
     Example:
 
     kvctl --user root auth disable
     """
-    header = await session.client.auth.disable()
-    session.show(response_json(header), "Authentication Disabled")
+    header = await context.client.auth.disable()
+    context.show(response_json(header), "Authentication Disabled")
 
 
-async def auth_status(session: SimpleOrJson) -> None:
+async def auth_status(context: SimpleOrJson) -> None:
     """Print whether authentication is enabled, and the auth revision. No credentials are required.
 
     Example:
 
     kvctl auth status -w json
     """
-    status = await session.client.auth.status()
-    session.show(
+    status = await context.client.auth.status()
+    context.show(
         response_json(status.header, enabled=status.enabled, authRevision=status.revision),
         f"Authentication Status: {str(status.enabled).lower()}",
         f"AuthRevision: {status.revision}",
@@ -67,7 +67,7 @@ async def auth_status(session: SimpleOrJson) -> None:
 
 
 async def auth_workers(
-    session: SimpleOrJson,
+    context: SimpleOrJson,
     kind: Annotated[str, typer.Argument(metavar="[readwrite]", help="The permission to require.")] = "",
 ) -> None:
     """Print the permission on a queue that its workers need and, for root, the users who may only read some queue.
@@ -80,14 +80,14 @@ async def auth_workers(
     """
     if kind not in ("", "readwrite"):
         raise usage(f"auth workers: the permission must be readwrite, not {kind!r}")
-    auth = session.client.auth
+    auth = context.client.auth
     if kind:
         access = await auth.set_access(workers_need_write=True)
     else:
         access = await auth.access()
 
     needed = "readwrite" if access.workers_need_write else "read"
-    session.show({"workers": needed, "queue_readers": access.queue_readers}, f"Workers need {needed} on their queues")
+    context.show({"workers": needed, "queue_readers": access.queue_readers}, f"Workers need {needed} on their queues")
     if access.queue_readers:
         names = ", ".join(map(escaped, access.queue_readers))
         say(f"These users may only read some queues, and need readwrite to run their workers: {names}")

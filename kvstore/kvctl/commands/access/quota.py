@@ -10,9 +10,9 @@ import typer
 
 from kvstore.client.errors import ClientError, Unimplemented
 from kvstore.common.sizes import parse_bytes
+from kvstore.kvctl.context import Context, NoFields, SimpleOrJson
 from kvstore.kvctl.failures import Failure, usage
 from kvstore.kvctl.formats import base64_text, duration, quote, say, size, write, write_json
-from kvstore.kvctl.session import NoFields, Session, SimpleOrJson
 from kvstore.kvctl.tables import show_table
 
 if TYPE_CHECKING:
@@ -34,7 +34,7 @@ User: TypeAlias = Annotated[
 
 
 async def quota_set(
-    session: NoFields,
+    context: NoFields,
     prefix: Prefix = None,
     for_user: User = None,
     max_bytes: Annotated[str | None, typer.Option(help="Size of the prefix's keys and values, such as 500MB.")] = None,
@@ -69,11 +69,11 @@ async def quota_set(
             raise usage("quota set: --max-rate and --max-watches apply to a user; give --for-user")
         limit = byte_limit("quota set", max_bytes)
         finished_limit = byte_limit("quota set", max_finished_bytes, "--max-finished-bytes")
-        async with _quota_client(session) as client:
+        async with _quota_client(context) as client:
             quota = await client.set_prefix_quota(
                 os.fsencode(prefix), max_bytes=limit, max_keys=max_keys, max_finished_bytes=finished_limit
             )
-        _write_quotas(session, prefixes=[quota], users=[])
+        _write_quotas(context, prefixes=[quota], users=[])
         return
 
     assert for_user is not None
@@ -83,21 +83,21 @@ async def quota_set(
         raise usage("quota set: --max-finished-bytes applies to a prefix; give --prefix")
     if not has_user_limits:
         raise usage("quota set: give --max-rate or --max-watches")
-    async with _quota_client(session) as client:
+    async with _quota_client(context) as client:
         user_quota = await client.set_user_quota(for_user, max_requests_per_second=max_rate, max_watches=max_watches)
-    _write_quotas(session, prefixes=[], users=[user_quota])
+    _write_quotas(context, prefixes=[], users=[user_quota])
     if for_user != "*":
-        await warn_without_authentication(session, "a user's own limits")
+        await warn_without_authentication(context, "a user's own limits")
 
 
-async def warn_without_authentication(session: Session, what: str) -> None:
+async def warn_without_authentication(context: Context, what: str) -> None:
     # The command has already succeeded, so an error in this extra request must not make it fail.
     with suppress(ClientError):
-        if not (await session.client.auth.status()).enabled:
+        if not (await context.client.auth.status()).enabled:
             say(f"note: {what} apply only after `kvctl auth enable`")
 
 
-async def quota_list(session: NoFields) -> None:
+async def quota_list(context: NoFields) -> None:
     """List the quotas with their usage.
 
     The watches and the rate-limited requests of a user are those of the member that responds.
@@ -106,12 +106,12 @@ async def quota_list(session: NoFields) -> None:
 
     kvctl quota list -w table
     """
-    async with _quota_client(session) as client:
+    async with _quota_client(context) as client:
         quotas = await client.quotas()
-    _write_quotas(session, quotas.prefixes, quotas.users)
+    _write_quotas(context, quotas.prefixes, quotas.users)
 
 
-async def quota_remove(session: NoFields, prefix: Prefix = None, for_user: User = None) -> None:
+async def quota_remove(context: NoFields, prefix: Prefix = None, for_user: User = None) -> None:
     """Remove the quota of a prefix or a user. Requires root.
 
     Examples:
@@ -121,7 +121,7 @@ async def quota_remove(session: NoFields, prefix: Prefix = None, for_user: User 
     kvctl quota remove --for-user alice
     """
     _require_prefix_or_user("quota remove", prefix, for_user)
-    async with _quota_client(session) as client:
+    async with _quota_client(context) as client:
         if prefix is not None:
             subject = f"prefix {quote(os.fsencode(prefix))}"
             removed = await client.remove_prefix_quota(os.fsencode(prefix))
@@ -131,11 +131,11 @@ async def quota_remove(session: NoFields, prefix: Prefix = None, for_user: User 
             removed = await client.remove_user_quota(for_user)
     if not removed:
         raise Failure(f"{subject} has no quota; `kvctl quota list` prints the quotas")
-    session.show({"removed": True}, f"removed the quota of {subject}")
+    context.show({"removed": True}, f"removed the quota of {subject}")
 
 
 async def quota_cluster(
-    session: SimpleOrJson,
+    context: SimpleOrJson,
     lower: Annotated[
         bool, typer.Option("--lower", help="Lower them to the present voters' settings, which may delete data.")
     ] = False,
@@ -150,7 +150,7 @@ async def quota_cluster(
 
     kvctl quota cluster --lower
     """
-    async with _quota_client(session) as client:
+    async with _quota_client(context) as client:
         limits = await client.lower_cluster_limits() if lower else await client.cluster_limits()
     if limits is None:
         raise Failure(
@@ -158,7 +158,7 @@ async def quota_cluster(
             "raise quota-backend-bytes, or accept the deletion with --lower"
         )
     retention = duration(limits.backup_log_retention) if limits.backup_log_retention else "none"
-    session.show(
+    context.show(
         asdict(limits),
         f"quota: {size(limits.quota_bytes)}",
         f"reclaiming: {'on' if limits.reclaims else 'off'}",
@@ -185,24 +185,24 @@ def byte_limit(subcommand: str, text: str | None, flag: str = "--max-bytes") -> 
 
 
 @asynccontextmanager
-async def _quota_client(session: Session) -> "AsyncIterator[Client]":
-    """Yield the session's client, and explain the error of a member that does not support quotas."""
+async def _quota_client(context: Context) -> "AsyncIterator[Client]":
+    """Yield the context's client, and explain the error of a member that does not support quotas."""
     try:
-        yield session.client
+        yield context.client
     except Unimplemented:
         raise Failure("this member has no quotas: it is etcd") from None
 
 
-def _write_quotas(session: Session, prefixes: "Sequence[PrefixQuota]", users: "Sequence[UserQuota]") -> None:
-    prefix_rows = [_prefix_row(quota, session.is_for_people) for quota in prefixes]
+def _write_quotas(context: Context, prefixes: "Sequence[PrefixQuota]", users: "Sequence[UserQuota]") -> None:
+    prefix_rows = [_prefix_row(quota, context.is_for_people) for quota in prefixes]
     user_rows = list(map(_user_row, users))
-    if session.is_json:
+    if context.is_json:
         encoded = [asdict(quota) | {"prefix": base64_text(quota.prefix)} for quota in prefixes]
         write_json({"prefixes": encoded, "users": list(map(asdict, users))})
-    elif session.is_for_people:
+    elif context.is_for_people:
         for titles, rows in ((PREFIX_TITLES, prefix_rows), (USER_TITLES, user_rows)):
             if rows:
-                show_table(session, titles, rows)
+                show_table(context, titles, rows)
     else:
         for prefix, used_bytes, keys in prefix_rows:
             write(f"prefix {prefix}: bytes {used_bytes}, keys {keys}")

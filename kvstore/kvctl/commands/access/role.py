@@ -6,10 +6,10 @@ import typer
 
 from kvstore.client.types import key_range, prefix_end
 from kvstore.kvctl.arguments import FirstKey, FromKey, Prefix
+from kvstore.kvctl.context import Context, NoFields, SimpleOrJson
 from kvstore.kvctl.failures import usage
 from kvstore.kvctl.formats import base64_text, present, quote, write, write_fields, write_json, write_table
 from kvstore.kvctl.printers import response_json, write_header_fields
-from kvstore.kvctl.session import NoFields, Session, SimpleOrJson
 from kvstore.kvctl.settings import WriteOut
 
 if TYPE_CHECKING:
@@ -20,50 +20,50 @@ _OPEN_END = b"\0"  # the end of a range that has no upper bound
 RoleName = Annotated[str, typer.Argument(help="The role.")]
 
 
-async def role_add(session: SimpleOrJson, name: RoleName) -> None:
+async def role_add(context: SimpleOrJson, name: RoleName) -> None:
     """Add a role. A new role has no permissions.
 
     Example:
 
     kvctl role add web
     """
-    header = await session.client.auth.role_add(name)
-    session.show(response_json(header), f"Role {name} created")
+    header = await context.client.auth.role_add(name)
+    context.show(response_json(header), f"Role {name} created")
 
 
-async def role_get(session: Session, name: RoleName) -> None:
+async def role_get(context: Context, name: RoleName) -> None:
     """Print a role's permissions.
 
     Example:
 
     kvctl role get web
     """
-    write_role(session, await session.client.auth.role_get(name))
+    write_role(context, await context.client.auth.role_get(name))
 
 
-async def role_list(session: NoFields) -> None:
+async def role_list(context: NoFields) -> None:
     """List all roles.
 
     Example:
 
     kvctl role list
     """
-    write_names(session, "roles", await session.client.auth.role_list())
+    write_names(context, "roles", await context.client.auth.role_list())
 
 
-async def role_delete(session: SimpleOrJson, name: RoleName) -> None:
+async def role_delete(context: SimpleOrJson, name: RoleName) -> None:
     """Delete a role, and revoke it from all users.
 
     Example:
 
     kvctl role delete web
     """
-    header = await session.client.auth.role_delete(name)
-    session.show(response_json(header), f"Role {name} deleted")
+    header = await context.client.auth.role_delete(name)
+    context.show(response_json(header), f"Role {name} deleted")
 
 
 async def role_grant_permission(
-    session: SimpleOrJson,
+    context: SimpleOrJson,
     role: RoleName,
     kind: Annotated[str, typer.Argument(help="The permission: read, write or readwrite.")],
     key: FirstKey,
@@ -79,14 +79,14 @@ async def role_grant_permission(
     """
     if kind.lower() not in KINDS:
         raise usage(f"{kind}: no such permission; must be one of {', '.join(KINDS)}")
-    header = await session.client.auth.role_grant_permission(
+    header = await context.client.auth.role_grant_permission(
         role, cast("Kind", kind.lower()), key, range_end, prefix=prefix, from_key=from_key
     )
-    session.show(response_json(header), f"Role {role} updated")
+    context.show(response_json(header), f"Role {role} updated")
 
 
 async def role_revoke_permission(
-    session: SimpleOrJson,
+    context: SimpleOrJson,
     role: RoleName,
     key: Annotated[str, typer.Argument(help="The key, or the first key of the range.")],
     range_end: Annotated[str | None, typer.Argument(help="The end of the range.")] = None,
@@ -100,26 +100,26 @@ async def role_revoke_permission(
     kvctl role revoke-permission web web/ --prefix
     """
     first, end = key_range(key, range_end, prefix, from_key)
-    header = await session.client.auth.role_revoke_permission(role, key, range_end, prefix=prefix, from_key=from_key)
+    header = await context.client.auth.role_revoke_permission(role, key, range_end, prefix=prefix, from_key=from_key)
     what = f"range {range_text(first, end).decode(errors='surrogateescape')}" if end else f"key {key}"
-    session.show(response_json(header), f"Permission of {what} is revoked from role {role}")
+    context.show(response_json(header), f"Permission of {what} is revoked from role {role}")
 
 
-def write_names(session: Session, field: str, listing: "Names") -> None:
+def write_names(context: Context, field: str, listing: "Names") -> None:
     """Print user or role names, one per line. The table format is specific to kvctl."""
     document = response_json(listing.header, **{field: list(listing.names)})
-    session.show_rows(document, [field.removesuffix("s").upper()], [[name] for name in listing.names])
+    context.show_rows(document, [field.removesuffix("s").upper()], [[name] for name in listing.names])
 
 
-def write_role(session: Session, role: "Role") -> None:
-    if session.is_json:
+def write_role(context: Context, role: "Role") -> None:
+    if context.is_json:
         write_json(response_json(role.header, perm=list(map(_permission_json, role.permissions))))
-    elif session.write_out is WriteOut.FIELDS:
+    elif context.write_out is WriteOut.FIELDS:
         write_header_fields(role.header)
         for permission in role.permissions:
             write(f'"PermType" :  {permission.kind.upper()}')
             write_fields(Key=permission.key, RangeEnd=permission.range_end)
-    elif session.write_out is WriteOut.TABLE:
+    elif context.write_out is WriteOut.TABLE:
         write_permissions([role])
     else:
         write(f"Role {role.name}")

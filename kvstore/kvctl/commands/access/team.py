@@ -12,9 +12,9 @@ import typer
 from kvstore.client.types import prefix_end
 from kvstore.common.reserved import QUEUE_KEYS, STREAM_KEYS, SUBSCRIPTION_KEYS, TOPIC_KEYS
 from kvstore.kvctl.commands.access.quota import BYTES_MAX, COUNT_MAX, byte_limit, warn_without_authentication
+from kvstore.kvctl.context import Context, SimpleOrJson
 from kvstore.kvctl.failures import Failure, usage
 from kvstore.kvctl.formats import escaped, quote, say
-from kvstore.kvctl.session import Session, SimpleOrJson
 
 if TYPE_CHECKING:
     from kvstore.client import PrefixQuota, UserQuota
@@ -35,7 +35,7 @@ class _Limits(NamedTuple):
 
 
 async def team_set(
-    session: SimpleOrJson,
+    context: SimpleOrJson,
     name: Annotated[str, typer.Argument(help="The team, which is also the name of its role.")],
     users: Annotated[
         list[str] | None, typer.Argument(help="Existing users who get the role.", show_default=False)
@@ -80,7 +80,7 @@ async def team_set(
         max_finished_bytes=byte_limit("team set", max_finished_bytes, "--max-finished-bytes"),
     )
 
-    existing_users = await session.client.auth.user_list()
+    existing_users = await context.client.auth.user_list()
     if missing := set(users) - set(existing_users.names):
         raise Failure(f"there is no user {escaped(min(missing))}, so nothing was changed; see `kvctl user add`")
 
@@ -88,21 +88,21 @@ async def team_set(
     changes: list[str] = []
     try:
         # Quotas come first, so that the team never has its permissions without its limits.
-        before = await session.client.quotas()
-        await _limit_prefixes(session, prefixes, limits, before.prefixes, changes)
+        before = await context.client.quotas()
+        await _limit_prefixes(context, prefixes, limits, before.prefixes, changes)
         if has_user_limits:
-            await _limit_users(session, users, max_rate, max_watches, before.users, changes)
-        if missing_flag := await _missing_queue_limit(session, name):
+            await _limit_users(context, users, max_rate, max_watches, before.users, changes)
+        if missing_flag := await _missing_queue_limit(context, name):
             prefixes.remove(QUEUE_KEYS + f"{name}/".encode())
             say(f"note: to grant the queues under {name}/ too, give {missing_flag}")
-        await _grant(session, name, prefixes, users, changes)
+        await _grant(context, name, prefixes, users, changes)
     except BaseException:
-        session.show({"changes": changes}, *changes)
+        context.show({"changes": changes}, *changes)
         raise
 
     lines = changes or [f"the team {name} is up to date"]
-    session.show({"changes": changes}, *lines)
-    await warn_without_authentication(session, "the team's permissions")
+    context.show({"changes": changes}, *lines)
+    await warn_without_authentication(context, "the team's permissions")
 
 
 def _prefixes(team: str) -> list[bytes]:
@@ -116,9 +116,9 @@ def _prefixes(team: str) -> list[bytes]:
     return [keys, *queues, TOPIC_KEYS + names, SUBSCRIPTION_KEYS + names, STREAM_KEYS + keys]
 
 
-async def _missing_queue_limit(session: Session, team: str) -> str:
+async def _missing_queue_limit(context: Context, team: str) -> str:
     """Return the flag of a limit that the queues NAME.* have and NAME/* lack, as after release 0.6, or ""."""
-    limits = {quota.prefix: _Limits.of(quota) for quota in (await session.client.quotas()).prefixes}
+    limits = {quota.prefix: _Limits.of(quota) for quota in (await context.client.quotas()).prefixes}
     dotted, slashed = (limits.get(QUEUE_KEYS + f"{team}{mark}".encode(), _Limits()) for mark in "./")
     if dotted.max_bytes and not slashed.max_bytes:
         return "--max-bytes"
@@ -126,7 +126,7 @@ async def _missing_queue_limit(session: Session, team: str) -> str:
 
 
 async def _limit_users(
-    session: Session,
+    context: Context,
     users: list[str],
     max_rate: int | None,
     max_watches: int | None,
@@ -135,13 +135,13 @@ async def _limit_users(
 ) -> None:
     before = {quota.user: (quota.max_requests_per_second, quota.max_watches) for quota in quotas}
     for user in users:
-        quota = await session.client.set_user_quota(user, max_requests_per_second=max_rate, max_watches=max_watches)
+        quota = await context.client.set_user_quota(user, max_requests_per_second=max_rate, max_watches=max_watches)
         if before.get(user) != (quota.max_requests_per_second, quota.max_watches):
             changes.append(f"set the quota of the user {escaped(user)}")
 
 
 async def _limit_prefixes(
-    session: Session, prefixes: list[bytes], requested: _Limits, quotas: "Sequence[PrefixQuota]", changes: list[str]
+    context: Context, prefixes: list[bytes], requested: _Limits, quotas: "Sequence[PrefixQuota]", changes: list[str]
 ) -> None:
     before = {quota.prefix: _Limits.of(quota) for quota in quotas}
     for prefix in prefixes:
@@ -152,7 +152,7 @@ async def _limit_prefixes(
             limits = _Limits(requested.max_bytes, requested.max_keys)
         if limits == _Limits():  # no limit was given for this prefix
             continue
-        quota = await session.client.set_prefix_quota(prefix, **limits._asdict())
+        quota = await context.client.set_prefix_quota(prefix, **limits._asdict())
         if before.get(prefix) != _Limits.of(quota):
             changes.append(f"set the quota of the prefix {quote(prefix)}")
 
@@ -169,9 +169,9 @@ def _finished_limit(requested: _Limits, before: _Limits) -> int | None:
     return requested.max_bytes
 
 
-async def _grant(session: Session, role: str, prefixes: list[bytes], users: list[str], changes: list[str]) -> None:
+async def _grant(context: Context, role: str, prefixes: list[bytes], users: list[str], changes: list[str]) -> None:
     """Grant only what is missing, because every change of a role makes all clients log in again."""
-    auth = session.client.auth
+    auth = context.client.auth
     if role not in (await auth.role_list()).names:
         await auth.role_add(role)
         changes.append(f"added the role {role}")

@@ -7,10 +7,10 @@ from typing import Annotated
 import typer
 
 from kvstore.kvctl.commands.access.role import RoleName, write_names, write_permissions, write_role
+from kvstore.kvctl.context import NoFields, SimpleOrJson
 from kvstore.kvctl.failures import usage
 from kvstore.kvctl.formats import write
 from kvstore.kvctl.printers import response_json
-from kvstore.kvctl.session import NoFields, SimpleOrJson
 from kvstore.kvctl.settings import WriteOut
 from kvstore.settings.values import truth
 
@@ -21,7 +21,7 @@ Interactive = Annotated[
 
 
 async def user_add(
-    session: SimpleOrJson,
+    context: SimpleOrJson,
     login: Annotated[
         str,
         typer.Argument(
@@ -57,12 +57,12 @@ async def user_add(
         password = new_user_password or new_password(interactive)
     if password == "":
         raise usage("an empty password is not allowed; use --no-password for a user without one")
-    header = await session.client.auth.user_add(name, password)
-    session.show(response_json(header), f"User {name} created")
+    header = await context.client.auth.user_add(name, password)
+    context.show(response_json(header), f"User {name} created")
 
 
 async def user_get(
-    session: NoFields,
+    context: NoFields,
     name: UserName,
     detail: Annotated[bool, typer.Option("--detail", help="Also print the permissions of each role.")] = False,
 ) -> None:
@@ -72,32 +72,32 @@ async def user_get(
 
     kvctl user get ann --detail
     """
-    roles = await session.client.auth.user_get(name)
-    is_table = session.write_out is WriteOut.TABLE
+    roles = await context.client.auth.user_get(name)
+    is_table = context.write_out is WriteOut.TABLE
     if is_table and detail:
-        write_permissions([await session.client.auth.role_get(role) for role in roles.names])
-    elif is_table or session.is_json:
-        write_names(session, "roles", roles)
+        write_permissions([await context.client.auth.role_get(role) for role in roles.names])
+    elif is_table or context.is_json:
+        write_names(context, "roles", roles)
     elif not detail:
         write(f"User: {name}\nRoles: {' '.join(roles.names)}")
     else:
         write(f"User: {name}")
         for role in roles.names:
             write()
-            write_role(session, await session.client.auth.role_get(role))
+            write_role(context, await context.client.auth.role_get(role))
 
 
-async def user_list(session: NoFields) -> None:
+async def user_list(context: NoFields) -> None:
     """List all users.
 
     Example:
 
     kvctl user list
     """
-    write_names(session, "users", await session.client.auth.user_list())
+    write_names(context, "users", await context.client.auth.user_list())
 
 
-async def user_delete(session: SimpleOrJson, name: UserName) -> None:
+async def user_delete(context: SimpleOrJson, name: UserName) -> None:
     """Delete a user. Clients that are authenticated as this user lose access immediately.
 
     Under a cluster key, the name cannot be added again until the key is replaced.
@@ -106,11 +106,11 @@ async def user_delete(session: SimpleOrJson, name: UserName) -> None:
 
     kvctl user delete ann
     """
-    header = await session.client.auth.user_delete(name)
-    session.show(response_json(header), f"User {name} deleted")
+    header = await context.client.auth.user_delete(name)
+    context.show(response_json(header), f"User {name} deleted")
 
 
-async def user_passwd(session: SimpleOrJson, name: UserName, interactive: Interactive = "true") -> None:
+async def user_passwd(context: SimpleOrJson, name: UserName, interactive: Interactive = "true") -> None:
     """Change a user's password. Clients that use this user must authenticate again.
 
     Users who log in with their password may change it themselves.
@@ -120,16 +120,16 @@ async def user_passwd(session: SimpleOrJson, name: UserName, interactive: Intera
     kvctl user passwd ann
     """
     # Users who change their own password also send the current one.
-    current = session.password if name == session.settings.user else ""
+    current = context.password if name == context.settings.user else ""
     password = new_password(interactive, "New password: " if current else "Password: ")
     if not password:
         raise usage("an empty password is not allowed")
-    header = await session.client.auth.user_change_password(name, password, current_password=current)
-    session.show(response_json(header), "Password updated")
+    header = await context.client.auth.user_change_password(name, password, current_password=current)
+    context.show(response_json(header), "Password updated")
 
 
 async def user_grant_role(
-    session: SimpleOrJson,
+    context: SimpleOrJson,
     name: UserName,
     role: Annotated[str, typer.Argument(help="The role. The root role has all permissions.")],
 ) -> None:
@@ -139,19 +139,19 @@ async def user_grant_role(
 
     kvctl user grant-role ann web
     """
-    header = await session.client.auth.user_grant_role(name, role)
-    session.show(response_json(header), f"Role {role} is granted to user {name}")
+    header = await context.client.auth.user_grant_role(name, role)
+    context.show(response_json(header), f"Role {role} is granted to user {name}")
 
 
-async def user_revoke_role(session: SimpleOrJson, name: UserName, role: RoleName) -> None:
+async def user_revoke_role(context: SimpleOrJson, name: UserName, role: RoleName) -> None:
     """Revoke a role from a user.
 
     Example:
 
     kvctl user revoke-role ann web
     """
-    header = await session.client.auth.user_revoke_role(name, role)
-    session.show(response_json(header), f"Role {role} is revoked from user {name}")
+    header = await context.client.auth.user_revoke_role(name, role)
+    context.show(response_json(header), f"Role {role} is revoked from user {name}")
 
 
 def new_password(interactive: str, prompt: str = "Password: ") -> str:

@@ -13,9 +13,9 @@ from kvstore.client.errors import Unimplemented
 from kvstore.common.fsync import write_behind
 from kvstore.kvctl.commands.backup.arguments import KeyFile, Stale, check_output
 from kvstore.kvctl.commands.backup.output import print_result
+from kvstore.kvctl.context import SimpleOrJson
 from kvstore.kvctl.failures import Failure, reported, usage
 from kvstore.kvctl.formats import escaped, say
-from kvstore.kvctl.session import SimpleOrJson
 from kvstore.kvctl.standard_output import is_stdout, open_output, printing_beside
 from kvstore.operations.backup.complete import disk
 from kvstore.operations.backup.complete.archive import KIND, Header, Listed
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
 
 async def backup_create(
-    session: SimpleOrJson,
+    context: SimpleOrJson,
     file: Annotated[str, typer.Argument(metavar="FILE", help="The file to write or replace, or - for stdout.")],
     key_file: KeyFile = None,
     stale: Stale = False,
@@ -50,13 +50,13 @@ async def backup_create(
         encryption_key = read_key(key_file)
         check_output(path, key_file)
         with open_output(path, disk.replacing) as out:
-            async with aclosing(session.client.backup(stale=stale)) as parts:
+            async with aclosing(context.client.backup(stale=stale)) as parts:
                 header, size = await _download(parts, out, path, encryption_key)
 
     if not header.is_current:
         say(f"Warning: member {escaped(header.member)} could not reach a majority, so it may lack the newest writes.")
     with printing_beside(path):
-        print_result(session, "Backup saved at", Listed(file, size, header, is_encrypted=encryption_key is not None))
+        print_result(context, "Backup saved at", Listed(file, size, header, is_encrypted=encryption_key is not None))
 
 
 async def _download(

@@ -15,9 +15,9 @@ import typer
 
 from kvstore.client.types import Peer, Shipping
 from kvstore.common.times import shown_ns
+from kvstore.kvctl.context import Context, NoFields
 from kvstore.kvctl.failures import Failure, reported
 from kvstore.kvctl.formats import escaped, say
-from kvstore.kvctl.session import NoFields, Session
 from kvstore.kvctl.tables import show_table
 
 if TYPE_CHECKING:
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 STATUS_TITLES: Final = ("MEMBER", "ROLE", "STATUS")
 
 
-async def backup_status(session: NoFields) -> None:
+async def backup_status(context: NoFields) -> None:
     """Show up to when the shipped log can be restored, as each member has found by listing its files.
 
     The exit code is 1 if no member ships the log, if writes that are older than a minute cannot be restored, if a
@@ -36,8 +36,8 @@ async def backup_status(session: NoFields) -> None:
 
     kvctl backup status -w table
     """
-    peers = (await session.client.peers()).peers
-    _show_rows(session, list(map(_status_json, peers)), STATUS_TITLES, map(_status_row, peers))
+    peers = (await context.client.peers()).peers
+    _show_rows(context, list(map(_status_json, peers)), STATUS_TITLES, map(_status_row, peers))
 
     reports = [(peer.member.name, peer.shipping) for peer in peers if peer.shipping]
     if not reports:
@@ -80,7 +80,7 @@ def _status_json(peer: Peer) -> dict[str, Any]:
 
 
 async def backup_init(
-    session: NoFields,
+    context: NoFields,
     folder: Annotated[str, typer.Argument(metavar="FOLDER", help="A --backup-dir, or a file:// --backup-url.")],
 ) -> None:
     """Accept a backup folder that is new, or was emptied on purpose, and create it if needed. This needs no cluster.
@@ -102,7 +102,7 @@ async def backup_init(
         initialize(path)
         if _only_root_can_write(path):
             say(f"Warning: only root can write to {escaped(str(path))}; if the members run as another user, chown it")
-    session.show({"destination": str(path)}, f"Members now accept {escaped(str(path))}")
+    context.show({"destination": str(path)}, f"Members now accept {escaped(str(path))}")
 
 
 def _only_root_can_write(path: Path) -> bool:
@@ -113,7 +113,7 @@ def _only_root_can_write(path: Path) -> bool:
 
 
 async def backup_timelines(
-    session: NoFields,
+    context: NoFields,
     destination: Annotated[str, typer.Argument(metavar="DESTINATION", help="A --backup-dir or --backup-url.")],
 ) -> None:
     """List the timelines of a shipped log, oldest first. This needs neither a cluster nor a key.
@@ -131,7 +131,7 @@ async def backup_timelines(
     if not catalog.timelines:
         raise Failure(f"{escaped(catalog.location)} has no shipped log")
     rows = [timeline.columns() for timeline in catalog.timelines]
-    _show_rows(session, list(map(_timeline_json, catalog.timelines)), TITLES, rows)
+    _show_rows(context, list(map(_timeline_json, catalog.timelines)), TITLES, rows)
     if advice := ambiguity_warning(catalog):
         say(f"Warning: {advice}")
 
@@ -158,8 +158,8 @@ def ambiguity_warning(catalog: "Catalog") -> str | None:
     return f"{escaped(problem)}; a restore needs --timeline, and cannot be unattended"
 
 
-def _show_rows(session: Session, document: Any, titles: Sequence[str], rows: Iterable[list[str]]) -> None:
-    if session.is_for_people:
-        show_table(session, titles, rows)
+def _show_rows(context: Context, document: Any, titles: Sequence[str], rows: Iterable[list[str]]) -> None:
+    if context.is_for_people:
+        show_table(context, titles, rows)
     else:
-        session.show(document, *("\t".join(map(escaped, row)) for row in rows))
+        context.show(document, *("\t".join(map(escaped, row)) for row in rows))

@@ -5,16 +5,16 @@ from typing import Annotated
 import typer
 
 from kvstore.kvctl.commands.backup.output import TITLES, backup_json, backup_row
+from kvstore.kvctl.context import NoFields
 from kvstore.kvctl.failures import Failure, reported
 from kvstore.kvctl.formats import say
-from kvstore.kvctl.session import NoFields
 from kvstore.kvctl.tables import show_table
 from kvstore.operations.backup.complete.archive import Listed, list_backups
 from kvstore.operations.backup.complete.bucket import Bucket
 
 
 async def backup_list(
-    session: NoFields,
+    context: NoFields,
     folder: Annotated[str, typer.Argument(metavar="FOLDER", help="A directory, or an s3:// URL.")] = ".",
 ) -> None:
     """List the backups in a folder, oldest first. This reads only their headers, and needs no key.
@@ -26,11 +26,11 @@ async def backup_list(
     with reported(folder):
         backups = _find_backups(folder)
 
-    if session.is_for_people:
-        show_table(session, TITLES, map(backup_row, backups))
+    if context.is_for_people:
+        show_table(context, TITLES, map(backup_row, backups))
     else:
         lines = ["\t".join(backup_row(backup)).rstrip() for backup in backups]
-        session.show([backup_json(backup) for backup in backups], *lines)
+        context.show([backup_json(backup) for backup in backups], *lines)
 
 
 def _find_backups(folder: str) -> list[Listed]:

@@ -3,8 +3,8 @@
 from typing import Any, Final, NamedTuple
 
 from kvstore.kvctl.changes import iso_time
+from kvstore.kvctl.context import Context
 from kvstore.kvctl.formats import escaped, joined, size
-from kvstore.kvctl.session import Session
 from kvstore.operations.backup.complete.archive import Listed
 
 TITLES: Final = ("FILE", "TIME", "REVISION", "SIZE", "CLUSTER", "MEMBER", "NOTE")
@@ -23,12 +23,12 @@ class _Cells(NamedTuple):
     note: str = ""
 
 
-def print_result(session: Session, action: str, backup: Listed) -> None:
+def print_result(context: Context, action: str, backup: Listed) -> None:
     """Print a line that begins like "Verified backup.db: revision 7", where "Verified" is the `action`."""
     cells = _Cells(*backup_row(backup))
     summary = f"{action} {cells.file}: revision {cells.revision}"
     line = joined(", ", summary, f"taken {cells.time}", cells.size, cells.note)
-    session.show(backup_json(backup), line)
+    context.show(backup_json(backup), line)
 
 
 def backup_row(backup: Listed) -> list[str]:

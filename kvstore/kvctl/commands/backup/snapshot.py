@@ -8,9 +8,9 @@ import typer
 
 from kvstore.cli.progress import Progress
 from kvstore.kvctl.commands.backup.arguments import Stale, check_output
+from kvstore.kvctl.context import Context, SimpleOrJson
 from kvstore.kvctl.failures import Failure, reported
 from kvstore.kvctl.formats import say, size, write_fields
-from kvstore.kvctl.session import Session, SimpleOrJson
 from kvstore.kvctl.settings import WriteOut
 from kvstore.kvctl.standard_output import is_stdout, open_output, printing_beside
 from kvstore.operations.backup.complete import disk
@@ -27,7 +27,7 @@ OMISSIONS_NOTE: Final = (
 
 
 async def snapshot_save(
-    session: SimpleOrJson,
+    context: SimpleOrJson,
     file: Annotated[Path, typer.Argument(metavar="FILE", help="The file to write or replace, or - for stdout.")],
     stale: Stale = False,
 ) -> None:
@@ -51,7 +51,7 @@ async def snapshot_save(
         open_output(file, disk.replacing) as out,
         Progress("save", total=None, in_bytes=True) as progress,
     ):
-        async with aclosing(session.client.snapshot(stale=stale)) as parts:
+        async with aclosing(context.client.snapshot(stale=stale)) as parts:
             async for part in parts:
                 if not written:  # the first part reveals the total size
                     if not is_stdout(file):
@@ -61,12 +61,12 @@ async def snapshot_save(
                 written += len(part.blob)
                 progress.advance(len(part.blob))
     with printing_beside(file):
-        session.show({"file": str(file), "size": written}, f"Snapshot saved at {file}")
+        context.show({"file": str(file), "size": written}, f"Snapshot saved at {file}")
     say(OMISSIONS_NOTE)
 
 
 async def snapshot_status(
-    session: Session,
+    context: Context,
     file: Annotated[Path, typer.Argument(metavar="FILE", help="A kvstore or etcd snapshot file.")],
 ) -> None:
     """Check a snapshot file, and print its hash, newest revision, number of keys and size, as etcdutl does.
@@ -84,12 +84,12 @@ async def snapshot_status(
     revision = status.revision
     keys = status.total_keys
     bytes_ = status.total_size
-    if session.write_out is WriteOut.FIELDS:
+    if context.write_out is WriteOut.FIELDS:
         write_fields(Hash=hash_, Revision=revision, Keys=keys, Size=bytes_)
     else:
         document = {"hash": hash_, "revision": revision, "totalKey": keys, "totalSize": bytes_}
         titles = ("HASH", "REVISION", "TOTAL KEYS", "TOTAL SIZE")
-        session.show_rows(document, titles, [(f"{hash_:x}", revision, keys, size(bytes_))])
+        context.show_rows(document, titles, [(f"{hash_:x}", revision, keys, size(bytes_))])
 
 
 def _snapshot_status(file: Path) -> "SnapshotStatus":

@@ -8,9 +8,9 @@ import typer
 from kvstore.cli.progress import Progress
 from kvstore.kvctl.commands.backup.arguments import KeyFile
 from kvstore.kvctl.commands.backup.output import print_result
+from kvstore.kvctl.context import SimpleOrJson
 from kvstore.kvctl.failures import Failure, reported, usage
 from kvstore.kvctl.formats import say
-from kvstore.kvctl.session import SimpleOrJson
 from kvstore.operations.backup.complete.archive import Archive, Listed, is_backup
 from kvstore.operations.backup.complete.bucket import Bucket, open_file
 from kvstore.operations.backup.complete.codec import read_keys
@@ -18,7 +18,7 @@ from kvstore.operations.backup.complete.drivers import BucketError, Transient
 
 
 async def backup_verify(
-    session: SimpleOrJson,
+    context: SimpleOrJson,
     file: Annotated[
         str, typer.Argument(metavar="FILE", help="The path or s3:// URL of a backup, or of a whole destination.")
     ],
@@ -50,7 +50,7 @@ async def backup_verify(
         if _is_folder(file):
             from kvstore.kvctl.commands.backup.verify_destination import verify_destination
 
-            verify_destination(session, file, encryption_keys, is_deep=deep, delete_corrupt=delete_corrupt)
+            verify_destination(context, file, encryption_keys, is_deep=deep, delete_corrupt=delete_corrupt)
             return
         if delete_corrupt:
             raise usage("--delete-corrupt needs a destination, not one file")
@@ -59,7 +59,7 @@ async def backup_verify(
     if encryption_keys and not archive.is_encrypted:
         say(f"Warning: {file} is not encrypted, so the key does not prove who wrote it.")
     file_size = archive.decoder.offset  # the decoder has read the whole file
-    print_result(session, "Verified", Listed(file, file_size, archive.header, archive.is_encrypted))
+    print_result(context, "Verified", Listed(file, file_size, archive.header, archive.is_encrypted))
 
 
 def _verify_file(file: str, encryption_keys: Sequence[bytes], *, is_deep: bool) -> Archive:

@@ -11,9 +11,9 @@ from typing import Final
 from kvstore.cli.progress import Progress
 from kvstore.common.times import shown_ns
 from kvstore.kvctl.commands.backup.destination import ambiguity_warning
+from kvstore.kvctl.context import Context
 from kvstore.kvctl.failures import Failure
 from kvstore.kvctl.formats import escaped, say, write, write_json
-from kvstore.kvctl.session import Session
 from kvstore.operations.backup.complete.archive import list_backups
 from kvstore.operations.backup.complete.bucket import Bucket
 from kvstore.operations.backup.complete.catalog import Catalog, Summary, read_catalog
@@ -31,7 +31,7 @@ class _RestorablePeriod:
 
 
 def verify_destination(
-    session: Session, destination: str, encryption_keys: Sequence[bytes], *, is_deep: bool, delete_corrupt: bool
+    context: Context, destination: str, encryption_keys: Sequence[bytes], *, is_deep: bool, delete_corrupt: bool
 ) -> None:
     """Verify all backup files and timelines in a folder, or one timeline. Raises BackupError, Failure."""
     bucket = Bucket(destination)
@@ -42,7 +42,7 @@ def verify_destination(
     findings = verifier.findings
     if warning := ambiguity_warning(catalog):
         findings.warnings.append(warning)
-    _show_findings(session, bucket.location, periods, findings)
+    _show_findings(context, bucket.location, periods, findings)
 
     if findings.problems:
         raise Failure(
@@ -87,8 +87,8 @@ def _notify_members(verifier: Verifier, catalog: Catalog, *, delete_corrupt: boo
         verifier.findings.warnings.append(warning)
 
 
-def _show_findings(session: Session, location: str, periods: list[_RestorablePeriod], findings: Findings) -> None:
-    if session.is_json:
+def _show_findings(context: Context, location: str, periods: list[_RestorablePeriod], findings: Findings) -> None:
+    if context.is_json:
         restorable = [asdict(period) for period in periods]
         write_json({"destination": location, "restorable": restorable, **asdict(findings)})
         return

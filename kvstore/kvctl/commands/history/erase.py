@@ -15,9 +15,9 @@ import typer
 from kvstore.client.types import prefix_end
 from kvstore.common.times import shown_ns
 from kvstore.kvctl.arguments import Prefix, Yes
+from kvstore.kvctl.context import Context, NoFields, SimpleOrJson
 from kvstore.kvctl.failures import Failure, usage
 from kvstore.kvctl.formats import base64_text, counted, escaped, flush, quote, say, write, write_json
-from kvstore.kvctl.session import NoFields, Session, SimpleOrJson
 from kvstore.kvctl.tables import show_table
 from kvstore.settings.values import seconds
 
@@ -40,7 +40,7 @@ Wait = Annotated[str, typer.Option(metavar="DURATION", help="Wait at most this l
 
 
 async def history_erase(
-    session: SimpleOrJson,
+    context: SimpleOrJson,
     key: Annotated[str, typer.Argument(help="The key whose past values are erased.", show_default=False)],
     prefix: Prefix = False,
     yes: Yes = False,
@@ -69,25 +69,25 @@ async def history_erase(
     if not (yes or dry_run or sys.stdin.isatty()):
         raise usage("history erase prompts for confirmation; add --yes when stdin is not a terminal")
     raw_key = os.fsencode(key)
-    plan = await session.client.erase_history(raw_key, prefix=prefix, dry_run=True)
+    plan = await context.client.erase_history(raw_key, prefix=prefix, dry_run=True)
     for line in _plan_lines(plan):
         say(line)
     if dry_run:
-        session.show(_result_json(plan))
+        context.show(_result_json(plan))
         return
     if not yes:
         typer.confirm("Erase permanently?", abort=True, err=True)
     # The plan's revision limits the erasure to what the user has seen.
-    result = await session.client.erase_history(raw_key, prefix=prefix, revision=plan.erasure.revision)
+    result = await context.client.erase_history(raw_key, prefix=prefix, revision=plan.erasure.revision)
     number = result.erasure.number
-    status = await wait_for_erasure(session.client, number, wait_seconds)
-    session.show(_result_json(result) | members_json(status, number))
-    report_outcome(session, status, number)
+    status = await wait_for_erasure(context.client, number, wait_seconds)
+    context.show(_result_json(result) | members_json(status, number))
+    report_outcome(context, status, number)
     if result.kept:
         say(f"The current value of {counted(result.kept, 'key')} was not erased, even if it equals a past one.")
 
 
-async def history_erasures(session: NoFields, wait: Wait = "0s") -> None:
+async def history_erasures(context: NoFields, wait: Wait = "0s") -> None:
     """Print who erased what and when, and whether any member's files may still hold erased values.
 
     The exit code is 1 if a member has not finished or cannot be reached.
@@ -99,21 +99,21 @@ async def history_erasures(session: NoFields, wait: Wait = "0s") -> None:
     kvctl history erasures --wait 10m
     """
     wait_seconds = seconds(wait, "--wait")
-    status = await session.client.erasures()
-    erasures = await _read_all_pages(session.client, first_page=status)
+    status = await context.client.erasures()
+    erasures = await _read_all_pages(context.client, first_page=status)
     newest_number = len(erasures)
     if wait_seconds and status.pending(newest_number):
-        status = await _poll_members(session.client, newest_number, timeout=wait_seconds, problem_seconds=wait_seconds)
-    if session.is_json:
+        status = await _poll_members(context.client, newest_number, timeout=wait_seconds, problem_seconds=wait_seconds)
+    if context.is_json:
         document = {"erasures": [_erasure_json(erasure) for erasure in reversed(erasures)]}
         write_json(document | members_json(status, newest_number))
-    elif session.is_for_people:
-        show_table(session, ERASURE_TITLES, map(_erasure_row, reversed(erasures)))
+    elif context.is_for_people:
+        show_table(context, ERASURE_TITLES, map(_erasure_row, reversed(erasures)))
     else:
         for erasure in reversed(erasures):
             write("\t".join(_erasure_row(erasure)))
     if erasures:
-        report_outcome(session, status, newest_number)
+        report_outcome(context, status, newest_number)
     else:
         say("Nothing has been erased")
 
@@ -200,7 +200,7 @@ def _progress_text(member: "ErasureProgress") -> str:
 
 
 def report_outcome(
-    session: Session,
+    context: Context,
     status: "Erasures",
     number: int,
     finished_message: str = _FINISHED_MESSAGE,
@@ -216,7 +216,7 @@ def report_outcome(
             f"{len(pending)} of {counted(len(status.members), 'member')} may still hold erased values "
             f"({'; '.join(map(_progress_text, pending))}). To check again, run `kvctl history erasures --wait 10m`"
         )
-    if not session.is_json:
+    if not context.is_json:
         members = counted(len(status.members), "member")
         write(f"{finished_message} ({members} confirmed)")
     say("Backups include old timelines, the files in a member's --backup-dir, and the log in a --backup-url.")

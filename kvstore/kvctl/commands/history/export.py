@@ -29,10 +29,10 @@ from kvstore.kvctl.changes import (
     to_arguments,
 )
 from kvstore.kvctl.commands.export import replacing
+from kvstore.kvctl.context import Context
 from kvstore.kvctl.failures import Failure, usage
 from kvstore.kvctl.formats import escaped, say, write
 from kvstore.kvctl.printers import change_json
-from kvstore.kvctl.session import Session
 
 TITLES: Final = ("revision", "time", "type", "key", "value", "user", "member", "request_id", "version", "lease")
 GROUP_ROWS: Final = 10_000  # rows per Parquet row group; a whole group is buffered in memory
@@ -74,7 +74,7 @@ def _reporting_missing(*, partial: bool) -> Iterator[None]:
 
 
 async def history_export(
-    session: Session,
+    context: Context,
     file: Annotated[Path, typer.Argument(metavar="FILE", help="The output file: *.jsonl, *.csv or *.parquet.")],
     key: Key = "",
     prefix: Prefix = False,
@@ -100,7 +100,7 @@ async def history_export(
     if open_writer is None:
         raise usage(f"history export: the file extension must be one of {', '.join(WRITERS)}, not {file.suffix!r}")
     tally = _Tally()
-    changes = session.client.history(
+    changes = context.client.history(
         **key_arguments("history export", key, prefix=prefix),
         **from_arguments(from_),
         **to_arguments(to),

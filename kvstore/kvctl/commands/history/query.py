@@ -25,10 +25,10 @@ from kvstore.kvctl.changes import (
     revision_text,
     to_arguments,
 )
+from kvstore.kvctl.context import Context, NoTable, SimpleOrJson
 from kvstore.kvctl.failures import usage
 from kvstore.kvctl.formats import flush, present, say, text_of, write, write_json
 from kvstore.kvctl.printers import KV_TITLES, kv_json, kv_row, value_text, write_kv_fields
-from kvstore.kvctl.session import NoTable, Session, SimpleOrJson
 from kvstore.kvctl.settings import WriteOut
 from kvstore.kvctl.tables import open_table
 
@@ -37,7 +37,7 @@ if TYPE_CHECKING:
 
 
 async def history(
-    session: Session,
+    context: Context,
     key: Key = "",
     prefix: Prefix = False,
     from_revision: Annotated[int, typer.Option("--from", metavar="REV", help="The first revision to print.")] = 0,
@@ -58,12 +58,12 @@ async def history(
     kvctl history config/ --prefix --from 3 --to 9 -w table
     """
     keys = readable_key_arguments("history", key, prefix=prefix)
-    changes = session.client.history(**keys, from_revision=from_revision, to_revision=to_revision, limit=limit)
-    await print_changes(session, changes)
+    changes = context.client.history(**keys, from_revision=from_revision, to_revision=to_revision, limit=limit)
+    await print_changes(context, changes)
 
 
 async def history_log(
-    session: Session,
+    context: Context,
     key: Key = "",
     prefix: Prefix = False,
     from_: Annotated[str, point_option("--from", "Start at this point")] = "",
@@ -87,7 +87,7 @@ async def history_log(
     kvctl history log --reverse --limit 20 --only delete
     """
     position = _parse_position(after) if after else None
-    changes = session.client.history(
+    changes = context.client.history(
         **readable_key_arguments("history log", key, prefix=prefix),
         **from_arguments(from_),
         **to_arguments(to),
@@ -97,7 +97,7 @@ async def history_log(
         only=change_type(only),
         after=position,
     )
-    last, count = await print_changes(session, changes)
+    last, count = await print_changes(context, changes)
     if last is not None and count == limit:
         say(f"For the next page, add --after {last.revision}.{last.sub}")
 
@@ -112,7 +112,7 @@ def _parse_position(text: str) -> tuple[int, int]:
 
 
 async def history_state(
-    session: Session,
+    context: Context,
     key: Key = "",
     prefix: Prefix = False,
     at: Annotated[str, point_option("--at", "Print the keys as of this point")] = "",
@@ -130,22 +130,22 @@ async def history_state(
 
     kvctl history state config/color --at 3
     """
-    past = await session.client.state_at(
+    past = await context.client.state_at(
         **readable_key_arguments("history state", key, prefix=prefix),
         **at_arguments(at),
         keys_only=keys_only,
         limit=limit,
         partial=partial,
     )
-    if not session.is_json:
+    if not context.is_json:
         say(f"As of {revision_text(past.revision, past.time_ns)}")
-    with open_table(session, KV_TITLES) as add_row:
+    with open_table(context, KV_TITLES) as add_row:
         async for kv in past:
-            if session.is_for_people:
+            if context.is_for_people:
                 add_row(kv_row(kv, value_text(kv)))
-            elif session.is_json:
+            elif context.is_json:
                 write_json(kv_json(kv))
-            elif session.write_out is WriteOut.FIELDS:
+            elif context.write_out is WriteOut.FIELDS:
                 write_kv_fields(kv)
             elif keys_only:
                 write(text_of(kv.key))
@@ -156,7 +156,7 @@ async def history_state(
 
 
 async def history_diff(
-    session: SimpleOrJson,
+    context: SimpleOrJson,
     from_: Annotated[str, point_option("--from", "The first point")],
     key: Key = "",
     prefix: Prefix = False,
@@ -174,24 +174,24 @@ async def history_diff(
 
     kvctl history diff --from 3 --to 9
     """
-    diff = await session.client.diff(
+    diff = await context.client.diff(
         **readable_key_arguments("history diff", key, prefix=prefix),
         **from_arguments(from_, is_state=True),
         **to_arguments(to),
         limit=limit,
         partial=partial,
     )
-    if session.write_out is WriteOut.SIMPLE:
+    if context.write_out is WriteOut.SIMPLE:
         say(f"--- {revision_text(diff.from_revision, diff.from_time_ns)}")
         say(f"+++ {revision_text(diff.to_revision, diff.to_time_ns)}")
     async for difference in diff:
-        _print_difference(session, difference)
+        _print_difference(context, difference)
     if diff.items.more:
         say("There are more differences: raise --limit")
 
 
-def _print_difference(session: Session, difference: "Difference") -> None:
-    if session.is_json:
+def _print_difference(context: Context, difference: "Difference") -> None:
+    if context.is_json:
         ttls = present(before_ttl=difference.before_ttl, after_ttl=difference.after_ttl)
         write_json({"before": kv_json(difference.before), "after": kv_json(difference.after), **ttls})
     else:
@@ -201,7 +201,7 @@ def _print_difference(session: Session, difference: "Difference") -> None:
 
 
 async def history_follow(
-    session: NoTable,
+    context: NoTable,
     key: Key = "",
     prefix: Prefix = False,
     from_: Annotated[str, point_option("--from", "First print the changes since this point")] = "",
@@ -223,13 +223,13 @@ async def history_follow(
     start = from_arguments(from_)
     if not start:
         # Without --from, start after the current revision. This read only serves to learn that revision.
-        current = await session.client.state_at(**keys, keys_only=True, limit=1)
+        current = await context.client.state_at(**keys, keys_only=True, limit=1)
         start = {"from_revision": current.revision + 1}
     # An item is a change, or the notice that all past changes have been delivered.
-    async for item in session.client.follow(**keys, **start, user=by, only=change_type(only), partial=partial):
+    async for item in context.client.follow(**keys, **start, user=by, only=change_type(only), partial=partial):
         if isinstance(item, Change):
-            print_change(session, item)
-        elif session.is_json:
+            print_change(context, item)
+        elif context.is_json:
             write_json({"caught_up": item.revision})
         else:
             say(f"Caught up at revision {item.revision}; new changes follow")

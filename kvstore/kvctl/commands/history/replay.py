@@ -10,17 +10,17 @@ import typer
 from kvstore.kvctl.changes import at_arguments, point_option, revision_text
 from kvstore.kvctl.commands.history.comparison import MemberComparison
 from kvstore.kvctl.commands.history.replica import Digest, Replica, new_replica, row_of
+from kvstore.kvctl.context import Context, SimpleOrJson
 from kvstore.kvctl.endpoints import Cluster, query_each, raise_failures, targets
 from kvstore.kvctl.failures import Failure
 from kvstore.kvctl.formats import quote, say
-from kvstore.kvctl.session import Session, SimpleOrJson
 
 if TYPE_CHECKING:
     from kvstore.client import PastKeys
 
 
 async def history_replay(
-    session: SimpleOrJson,
+    context: SimpleOrJson,
     file: Annotated[Path, typer.Argument(metavar="FILE", help="The SQLite file to create.", show_default=False)],
     at: Annotated[str, point_option("--at", "Stop at this point (default: now)")] = "",
 ) -> None:
@@ -35,14 +35,14 @@ async def history_replay(
     sqlite3 friday.sqlite "SELECT count(*) FROM keys WHERE CAST(key AS TEXT) LIKE 'config/%'"
     """
     # This read only serves to resolve --at to a revision.
-    state = await session.client.state_at(**at_arguments(at), keys_only=True, limit=1, partial=True)
+    state = await context.client.state_at(**at_arguments(at), keys_only=True, limit=1, partial=True)
     with new_replica(file) as replica:
-        await replica.rebuild(session.client, state.revision)
-        await replica.add_ttls(session.client, state.revision)
+        await replica.rebuild(context.client, state.revision)
+        await replica.add_ttls(context.client, state.revision)
         if replica.has_erased:
             say("Some past values were erased, and are empty in the file if their keys had them at that point")
         digest = replica.digest()
-    session.show(
+    context.show(
         {"revision": state.revision, "changes": replica.change_count, "keys": digest.count, "sha256": str(digest)},
         f"wrote {digest.count} keys of {revision_text(state.revision, state.time_ns)}, to {file}",
         f"sha256 {digest}",
@@ -50,7 +50,7 @@ async def history_replay(
 
 
 async def history_verify(
-    session: SimpleOrJson,
+    context: SimpleOrJson,
     at: Annotated[str, point_option("--at", "Compare the keys as of this point (default: now)")] = "",
     cluster: Cluster = False,
 ) -> None:
@@ -70,9 +70,9 @@ async def history_verify(
 
     kvctl history verify --cluster
     """
-    state = await session.client.state_at(**at_arguments(at), partial=True)
+    state = await context.client.state_at(**at_arguments(at), partial=True)
     store_digest = await _hash_keys(state)
-    change_count = await _check_replay(session, state.revision, store_digest)
+    change_count = await _check_replay(context, state.revision, store_digest)
 
     document = {
         "revision": state.revision,
@@ -83,10 +83,10 @@ async def history_verify(
     point_text = revision_text(state.revision, state.time_ns)
     lines = [f"{change_count} changes make the same {store_digest.count} keys as the store has, at {point_text}"]
     if cluster:
-        member_count = await _compare_members(session, state.revision)
+        member_count = await _compare_members(context, state.revision)
         document["members"] = member_count
         lines.append(f"all {member_count} members have the same changes")
-    session.show(document, *lines, f"sha256 {store_digest}")
+    context.show(document, *lines, f"sha256 {store_digest}")
 
 
 async def _hash_keys(state: "PastKeys") -> Digest:
@@ -96,12 +96,12 @@ async def _hash_keys(state: "PastKeys") -> Digest:
     return digest
 
 
-async def _check_replay(session: Session, revision: int, store_digest: Digest) -> int:
+async def _check_replay(context: Context, revision: int, store_digest: Digest) -> int:
     """Replay the changes up to `revision`, and return their number. Raises Failure if the keys differ."""
     with tempfile.TemporaryDirectory() as folder, new_replica(Path(folder) / "keys.sqlite") as replica:
-        await replica.rebuild(session.client, revision)
+        await replica.rebuild(context.client, revision)
         if str(replica.digest()) != str(store_digest):
-            state = await session.client.state_at(revision=revision, partial=True)
+            state = await context.client.state_at(revision=revision, partial=True)
             key = await _first_differing_key(state, replica)
             raise Failure(f"replaying the changes does not reproduce revision {revision}: {quote(key)} differs")
     return replica.change_count
@@ -118,16 +118,16 @@ async def _first_differing_key(state: "PastKeys", replica: Replica) -> bytes:
     return next(rows).key  # the replica has more keys than the store
 
 
-async def _compare_members(session: Session, last_revision: int) -> int:
+async def _compare_members(context: Context, last_revision: int) -> int:
     """Return the number of members. Raises Failure unless all have the same changes up to `last_revision`."""
-    urls = await targets(session, cluster=True)
-    comparison = MemberComparison(session.client, urls, fetch_digests=partial(_digests, session, urls))
+    urls = await targets(context, cluster=True)
+    comparison = MemberComparison(context.client, urls, fetch_digests=partial(_digests, context, urls))
     await comparison.check_up_to(last_revision)
     return len(urls)
 
 
-async def _digests(session: Session, urls: tuple[str, ...], first: int, last: int) -> list[bytes]:
+async def _digests(context: Context, urls: tuple[str, ...], first: int, last: int) -> list[bytes]:
     """Fetch each member's digest of the changes from revision `first` to `last`. Raises Failure."""
-    responses = await query_each(session, urls, lambda client, url: client.history_digest(url, first, last))
-    await raise_failures(session, "history", responses)
+    responses = await query_each(context, urls, lambda client, url: client.history_digest(url, first, last))
+    await raise_failures(context, "history", responses)
     return [response for _, response in responses if isinstance(response, bytes)]

@@ -9,10 +9,10 @@ from kvstore.kvctl.applying.plans import plan_past
 from kvstore.kvctl.applying.review import InParts, confirm_and_commit, require_terminal, show, summary
 from kvstore.kvctl.arguments import Yes
 from kvstore.kvctl.changes import EMPTY_STORE_REVISION, at_arguments, point_option, revision_text
+from kvstore.kvctl.context import SimpleOrJson
 from kvstore.kvctl.copying import KeyRange
 from kvstore.kvctl.failures import usage
 from kvstore.kvctl.formats import counted, quote, say, text_of
-from kvstore.kvctl.session import SimpleOrJson
 
 if TYPE_CHECKING:
     from kvstore.client import Client
@@ -21,7 +21,7 @@ KEYS_MAX: Final = 10_000  # how many keys are compared for their TTLs alone
 
 
 async def history_restore(
-    session: SimpleOrJson,
+    context: SimpleOrJson,
     name: Annotated[str, typer.Argument(help="A prefix that ends in /, or a key.", show_default=False)],
     at: Annotated[str, point_option("--at", "Restore the keys to this point")],
     is_prefix: Annotated[
@@ -56,15 +56,15 @@ async def history_restore(
     keys = KeyRange(key, key + b"\0") if is_prefix is False else KeyRange.of_prefix(key)
     past = at_arguments(at)  # parse it only once, since the meaning of "2h ago" changes
 
-    plan, diff = await plan_past(session.client, keys, {f"from_{unit}": value for unit, value in past.items()})
+    plan, diff = await plan_past(context.client, keys, {f"from_{unit}": value for unit, value in past.items()})
     other_key = next((edit.key for edit in plan.edits if edit.key != key), None)
     if other_key and is_prefix is None and not name.endswith("/"):
         raise usage(f"as a prefix, {quote(key)} also restores {quote(other_key)}; add --prefix, or --exact for one key")
 
-    show(session, plan)
+    show(context, plan)
     if unknown := sum(edit.after is not None and edit.after_ttl is None for edit in plan.edits):
         say(f"Keys that get no TTL, because the history does not know whether they had one: {unknown}")
-    await _report_ttl_differences(session.client, keys, past, plan.revision)
+    await _report_ttl_differences(context.client, keys, past, plan.revision)
 
     point = revision_text(diff.from_revision, diff.from_time_ns)
     if not plan.edits:
@@ -75,7 +75,7 @@ async def history_restore(
         if in_parts:  # a time such as "2h ago" would select another revision in the next run
             say(f"If this is interrupted, run it again with `--at {diff.from_revision}`")
         question = f"Restore {counted(len(plan.edits), 'key')} to {point}"
-        await confirm_and_commit(session, plan, question, yes=yes, in_parts=in_parts)
+        await confirm_and_commit(context, plan, question, yes=yes, in_parts=in_parts)
 
 
 async def _report_ttl_differences(

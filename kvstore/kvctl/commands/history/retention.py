@@ -13,10 +13,10 @@ from kvstore.common.durations import parse_duration
 from kvstore.common.sizes import parse_bytes
 from kvstore.common.topics import topic_key
 from kvstore.kvctl.changes import revision_text
+from kvstore.kvctl.context import Context, SimpleOrJson
 from kvstore.kvctl.failures import as_usage, usage
 from kvstore.kvctl.formats import base64_text, counted, quote, say, write, write_json
 from kvstore.kvctl.formats import size as shown_size
-from kvstore.kvctl.session import Session, SimpleOrJson
 
 if TYPE_CHECKING:
     from kvstore.client.history import HistoryRetention
@@ -25,7 +25,7 @@ T = TypeVar("T")
 
 
 async def history_retention(
-    session: SimpleOrJson,
+    context: SimpleOrJson,
     size: Annotated[
         str,
         typer.Option(
@@ -93,35 +93,35 @@ async def history_retention(
     if removed & prefixes.keys():
         raise usage("history retention: --prefix and --remove-prefix name the same prefix")
 
-    await _change_kept(session, keep or [], keep_topic or [], stop_keeping or [])
+    await _change_kept(context, keep or [], keep_topic or [], stop_keeping or [])
     if unread_size:
-        await session.client.set_unread_retention(parse_size(unread_size, "--unread-size"))
+        await context.client.set_unread_retention(parse_size(unread_size, "--unread-size"))
     if has_limits or none:  # --none sets a policy without limits
-        retention = await session.client.set_history_retention(
+        retention = await context.client.set_history_retention(
             max_bytes, max_age, prefixes=prefixes, remove_prefixes=removed, replace=replace or none
         )
         if not none:
             say("Only compacted revisions are pruned; see `kvctl compact` and --auto-compaction-retention.")
     else:
-        retention = await session.client.history_retention()
+        retention = await context.client.history_retention()
 
-    if session.is_json:
+    if context.is_json:
         write_json(_retention_json(retention))
     else:
         _write_retention(retention)
 
 
-async def _change_kept(session: Session, prefixes: list[str], topics: list[str], to_stop: list[str]) -> None:
+async def _change_kept(context: Context, prefixes: list[str], topics: list[str], to_stop: list[str]) -> None:
     if not all(prefixes):
         raise usage("--keep needs a prefix; --none keeps the history of all keys")
     with as_usage("--keep-topic: "):
         to_keep = [os.fsencode(prefix) for prefix in prefixes] + [topic_key(topic) for topic in topics]
     for key in to_keep:
-        await session.client.keep_history(key)
+        await context.client.keep_history(key)
     for prefix in to_stop:
         if not prefix:
             raise usage("--stop-keeping needs a prefix")
-        await session.client.stop_keeping_history(os.fsencode(prefix))
+        await context.client.stop_keeping_history(os.fsencode(prefix))
 
 
 def _retention_json(retention: "HistoryRetention") -> dict[str, Any]:

@@ -10,9 +10,9 @@ from kvstore.client.errors import ClientError
 from kvstore.client.task_states import state_word
 from kvstore.kvctl.arguments import Yes
 from kvstore.kvctl.commands.task import arguments, selection
+from kvstore.kvctl.context import Context, SimpleOrJson
 from kvstore.kvctl.failures import Failure, usage
 from kvstore.kvctl.formats import counted, escaped, flush
-from kvstore.kvctl.session import Session, SimpleOrJson
 
 if TYPE_CHECKING:
     from kvstore.client.tasks import TaskFilters
@@ -26,7 +26,7 @@ Force = Annotated[
 
 
 async def task_cancel(
-    session: SimpleOrJson,
+    context: SimpleOrJson,
     id_: Annotated[str | None, typer.Argument(metavar="[ID]", help="The task ID.", show_default=False)] = None,
     force: Force = False,
     queue: arguments.Queue = None,
@@ -73,18 +73,18 @@ async def task_cancel(
     )
     if id_ is None:
         selection.check("task cancel", [], filters, select_all)
-        await _cancel_matching(session, filters, force=force, dry_run=dry_run, yes=yes)
+        await _cancel_matching(context, filters, force=force, dry_run=dry_run, yes=yes)
     elif filters or select_all or dry_run:
         raise usage("task cancel: an ID cannot be combined with filters, --all or --dry-run")
     else:
-        await _cancel_one(session, id_, force)
+        await _cancel_one(context, id_, force)
 
 
-async def _cancel_matching(session: Session, filters: "TaskFilters", *, force: bool, dry_run: bool, yes: bool) -> None:
+async def _cancel_matching(context: Context, filters: "TaskFilters", *, force: bool, dry_run: bool, yes: bool) -> None:
     # `everything` only permits a call without filters, as --all makes. Any filters still apply.
-    cancel_all = partial(session.client.tasks.cancel_all, everything=True, force=force, **filters)
+    cancel_all = partial(context.client.tasks.cancel_all, everything=True, force=force, **filters)
     if dry_run:
-        selection.show_plan(session, await cancel_all(dry_run=True))
+        selection.show_plan(context, await cancel_all(dry_run=True))
         return
 
     confirmed_ids = None  # with --yes, every matching task is cancelled
@@ -97,27 +97,27 @@ async def _cancel_matching(session: Session, filters: "TaskFilters", *, force: b
 
     result = await cancel_all(among=confirmed_ids)
     selection.say_refusals(result)
-    session.show({"cancelled": result.cancelled, "refused": result.refused}, str(result.cancelled))
+    context.show({"cancelled": result.cancelled, "refused": result.refused}, str(result.cancelled))
     if result.refused:
         flush()
         raise Failure(f"{counted(result.refused, 'task')} could not be cancelled")
 
 
-async def _cancel_one(session: Session, id_: str, force: bool) -> None:
-    state = await session.client.tasks.cancel(id_, force=force, exact=False)
+async def _cancel_one(context: Context, id_: str, force: bool) -> None:
+    state = await context.client.tasks.cancel(id_, force=force, exact=False)
     if state == "running":
-        line = f"running; {await _pending_cancellation_text(session, id_)}"
-    elif session.is_for_people:
+        line = f"running; {await _pending_cancellation_text(context, id_)}"
+    elif context.is_for_people:
         line = state_word(state)
     else:
         line = state
-    session.show({"id": id_, "state": state}, line)
+    context.show({"id": id_, "state": state}, line)
 
 
-async def _pending_cancellation_text(session: Session, id_: str) -> str:
+async def _pending_cancellation_text(context: Context, id_: str) -> str:
     """Fetch a task whose cancellation has not taken effect yet, and describe what the cancellation waits for."""
     with suppress(ClientError):
-        task = await session.client.tasks.get(id_, exact=False)
+        task = await context.client.tasks.get(id_, exact=False)
         if task.state in ("waiting", "delayed"):  # a workflow run that no worker is running now
             return (
                 f"it is cancelled once a worker of the queue {escaped(task.queue)} has resumed it; "

@@ -18,9 +18,9 @@ import typer
 from kvstore.client.errors import Compensated, NotFound, PreconditionFailed
 from kvstore.kvctl.arguments import IdempotencyKey, json_value
 from kvstore.kvctl.commands.task.arguments import Astray, Key, OptionalId, TaskId, parse_filters
+from kvstore.kvctl.context import Context, SimpleOrJson
 from kvstore.kvctl.failures import Failure, usage
 from kvstore.kvctl.formats import escaped, say
-from kvstore.kvctl.session import Session, SimpleOrJson
 
 if TYPE_CHECKING:
     from kvstore.client.tasks import TaskFilters
@@ -29,7 +29,7 @@ BULK_CONCURRENCY: Final = 100  # concurrent requests of `task retry --all` and `
 
 
 async def task_signal(
-    session: SimpleOrJson,
+    context: SimpleOrJson,
     id_: TaskId,
     name: Annotated[str, typer.Argument(help="The name of the signal.")],
     value: Annotated[str, typer.Argument(help="The value of the signal, as JSON.")] = "null",
@@ -45,12 +45,12 @@ async def task_signal(
 
     signal = txn.signal(id_, name, json_value("task signal", value))
     signal.is_exact = False  # refuse an id that several queues have
-    await session.client.txn(then=[signal], idempotency_key=idempotency_key)
-    session.show({"id": id_, "signal": name}, "OK")
+    await context.client.txn(then=[signal], idempotency_key=idempotency_key)
+    context.show({"id": id_, "signal": name}, "OK")
 
 
 async def task_retry(
-    session: SimpleOrJson,
+    context: SimpleOrJson,
     id_: OptionalId = "",
     queue: Annotated[str, typer.Option(help="With --all: the queue whose tasks to retry.")] = "",
     select_all: Annotated[bool, typer.Option("--all", help="Retry all dead letters in the queue.")] = False,
@@ -83,29 +83,29 @@ async def task_retry(
     if select_all and from_step:
         raise usage("task retry: --from-step needs the ID of one run")
     if select_all:
-        await _retry_all(session, await _list_dead_letters(session, queue, filters), confirmed=yes)
+        await _retry_all(context, await _list_dead_letters(context, queue, filters), confirmed=yes)
     else:
-        await _retry_one(session, id_, from_step, confirmed=yes)
+        await _retry_one(context, id_, from_step, confirmed=yes)
 
 
-async def _retry_all(session: Session, ids: list[str], *, confirmed: bool) -> None:
+async def _retry_all(context: Context, ids: list[str], *, confirmed: bool) -> None:
     compensated_ids = []
 
     async def retry(id_: str) -> None:
         try:
-            await session.client.tasks.retry(id_, exact=True, confirmed=confirmed)
+            await context.client.tasks.retry(id_, exact=True, confirmed=confirmed)
         except Compensated:
             compensated_ids.append(id_)
 
     count = await _apply_to_all(retry, ids) - len(compensated_ids)
-    session.show({"retried": count}, str(count))
+    context.show({"retried": count}, str(count))
     if compensated_ids:
         names = ", ".join(map(escaped, sorted(compensated_ids)))
         raise Failure(f"skipped the runs that have compensated, which only --yes resumes: {names}")
 
 
-async def _retry_one(session: Session, id_: str, from_step: str, *, confirmed: bool) -> None:
-    retry = partial(session.client.tasks.retry, id_, exact=False, from_step=_parse_step(from_step))
+async def _retry_one(context: Context, id_: str, from_step: str, *, confirmed: bool) -> None:
+    retry = partial(context.client.tasks.retry, id_, exact=False, from_step=_parse_step(from_step))
     try:
         await retry(confirmed=confirmed)
     except Compensated:
@@ -113,7 +113,7 @@ async def _retry_one(session: Session, id_: str, from_step: str, *, confirmed: b
         if not (sys.stdin.isatty() and typer.confirm(question, err=True)):
             raise
         await retry(confirmed=True)
-    session.show({"retried": 1}, "1")
+    context.show({"retried": 1}, "1")
 
 
 def _parse_step(text: str) -> int | str | None:
@@ -124,7 +124,7 @@ def _parse_step(text: str) -> int | str | None:
 
 
 async def task_dismiss(
-    session: SimpleOrJson,
+    context: SimpleOrJson,
     id_: OptionalId = "",
     queue: Annotated[str, typer.Option(help="With --all: the queue whose tasks to dismiss.")] = "",
     select_all: Annotated[bool, typer.Option("--all", help="Dismiss all dead letters in the queue.")] = False,
@@ -145,14 +145,14 @@ async def task_dismiss(
     filters = parse_filters("task dismiss", workflows=False, astray=astray, task_key=task_key)
     _check_selection("dismiss", id_, queue, select_all, filters)
     if select_all:
-        dead_letters = await _list_dead_letters(session, queue, filters)
+        dead_letters = await _list_dead_letters(context, queue, filters)
         # This condition keeps a task from being dismissed if it has been retried since it was listed.
-        dismiss = partial(session.client.tasks.dismiss, exact=True, if_state="failed")
+        dismiss = partial(context.client.tasks.dismiss, exact=True, if_state="failed")
         count = await _apply_to_all(dismiss, dead_letters)
     else:
-        await session.client.tasks.dismiss(id_, exact=False)
+        await context.client.tasks.dismiss(id_, exact=False)
         count = 1
-    session.show({"dismissed": count}, str(count))
+    context.show({"dismissed": count}, str(count))
 
 
 def _check_selection(action: str, id_: str, queue: str, select_all: bool, filters: "TaskFilters") -> None:
@@ -166,9 +166,9 @@ def _check_selection(action: str, id_: str, queue: str, select_all: bool, filter
         raise usage(f"task {action}: a filter is empty")
 
 
-async def _list_dead_letters(session: Session, queue: str, filters: "TaskFilters") -> list[str]:
+async def _list_dead_letters(context: Context, queue: str, filters: "TaskFilters") -> list[str]:
     selection: TaskFilters = {**filters, "queue": queue, "state": "failed"}  # the API's name for dead-lettered
-    tasks = session.client.tasks.find_all(**selection)
+    tasks = context.client.tasks.find_all(**selection)
     ids = [task.id async for task in tasks]
     if filters:  # such a list has the newest task first
         ids.reverse()

@@ -15,9 +15,9 @@ from kvstore.kvctl.arguments import Yes
 from kvstore.kvctl.commands.history import erase as history_erase
 from kvstore.kvctl.commands.task import arguments, selection
 from kvstore.kvctl.commands.task.erasure import ERASE_ALL_COMMANDS, advise_on_failure, erase_deleted_tasks
+from kvstore.kvctl.context import Context, SimpleOrJson
 from kvstore.kvctl.failures import Failure
 from kvstore.kvctl.formats import counted, escaped, flush, say
-from kvstore.kvctl.session import Session, SimpleOrJson
 from kvstore.settings.values import seconds
 
 if TYPE_CHECKING:
@@ -35,7 +35,7 @@ _NOT_ERASED: Final = (
 
 
 async def task_delete(
-    session: SimpleOrJson,
+    context: SimpleOrJson,
     ids: Annotated[
         list[str] | None, typer.Argument(metavar="[ID]...", help="The tasks to delete.", show_default=False)
     ] = None,
@@ -97,37 +97,37 @@ async def task_delete(
     if not (yes or dry_run):
         selection.require_terminal("task delete")
     if erase:  # fail before anything is deleted if the user may not erase
-        await session.client.erase_history(QUEUE_KEYS, dry_run=True)
+        await context.client.erase_history(QUEUE_KEYS, dry_run=True)
 
     if dry_run:
-        plan = await _delete(session, ids, filters, dry_run=True)
-        selection.show_plan(session, plan)
+        plan = await _delete(context, ids, filters, dry_run=True)
+        selection.show_plan(context, plan)
         _say_astray(plan)
         return
 
     confirmed_ids = None  # with --yes, every matching task is deleted
     if not yes:
-        plan = await _delete(session, ids, filters, dry_run=True)
+        plan = await _delete(context, ids, filters, dry_run=True)
         _confirm(plan, erase)
         confirmed_ids = plan.ids
 
     # If the deletion stops halfway, the user must be told how to erase the tasks that are already deleted.
     erasure_advice: AbstractContextManager[None] = advise_on_failure(ERASE_ALL_COMMANDS) if erase else nullcontext()
     with erasure_advice:
-        result = await _delete(session, ids, filters, among=confirmed_ids)
+        result = await _delete(context, ids, filters, among=confirmed_ids)
 
     selection.say_refusals(result)
     if erase:
-        await _erase_and_report(session, result, wait_seconds)
+        await _erase_and_report(context, result, wait_seconds)
     else:
-        session.show(_counts_json(result), str(result.deleted))
+        context.show(_counts_json(result), str(result.deleted))
     if result.refused:
         flush()
         raise Failure(f"{counted(result.refused, 'task')} could not be deleted")
 
 
 async def _delete(
-    session: Session,
+    context: Context,
     ids: list[str],
     filters: "DeletionFilters",
     *,
@@ -139,12 +139,12 @@ async def _delete(
     among: limits the filters to the tasks that the user has confirmed.
     """
     if ids:
-        return await _delete_by_id(session, ids, dry_run)
+        return await _delete_by_id(context, ids, dry_run)
     # `everything` only permits a call without filters, as --all makes. Any filters still apply.
-    return await session.client.tasks.delete_all(everything=True, among=among, dry_run=dry_run, **filters)
+    return await context.client.tasks.delete_all(everything=True, among=among, dry_run=dry_run, **filters)
 
 
-async def _delete_by_id(session: Session, ids: list[str], dry_run: bool) -> "Deleted":
+async def _delete_by_id(context: Context, ids: list[str], dry_run: bool) -> "Deleted":
     """Delete each task with its descendants, and merge the results. A refusal does not stop the other deletions."""
     from kvstore.client.tasks import Deleted
 
@@ -158,7 +158,7 @@ async def _delete_by_id(session: Session, ids: list[str], dry_run: bool) -> "Del
         try:
             # A descendant, or another task of the same group, may prevent the deletion. With `partly`, the client then
             # returns the reason in `result.reasons` instead of raising an error.
-            result = await session.client.tasks.delete(id_, dry_run=dry_run, partly=True)
+            result = await context.client.tasks.delete(id_, dry_run=dry_run, partly=True)
         except UpgradeRequired:
             # This subclass of PreconditionFailed would be raised for every task, so it fails the whole command.
             raise
@@ -193,32 +193,32 @@ def _counts_json(result: "Deleted") -> dict[str, int]:
     return {"deleted": result.deleted, "refused": result.refused}
 
 
-async def _erase_and_report(session: Session, result: "Deleted", wait_seconds: float) -> None:
+async def _erase_and_report(context: Context, result: "Deleted", wait_seconds: float) -> None:
     if not result.deleted:
-        session.show(_counts_json(result), "0")
+        context.show(_counts_json(result), "0")
         flush()
         raise Failure(_NOT_ERASED)
 
     say(f"Deleted {counted(result.deleted, 'task')}.")
     with advise_on_failure(ERASE_ALL_COMMANDS):
-        await _warn_of_remaining_parents(session, result)
+        await _warn_of_remaining_parents(context, result)
 
-    erasure_number = await erase_deleted_tasks(session.client, result.ids)
-    status = await history_erase.wait_for_erasure(session.client, erasure_number, wait_seconds)
+    erasure_number = await erase_deleted_tasks(context.client, result.ids)
+    status = await history_erase.wait_for_erasure(context.client, erasure_number, wait_seconds)
     document = _counts_json(result) | {"erasure": erasure_number} | history_erase.members_json(status, erasure_number)
-    session.show(document, str(result.deleted))
-    history_erase.report_outcome(session, status, erasure_number, _FINISHED_MESSAGE, _COPIES_NOTE)
+    context.show(document, str(result.deleted))
+    history_erase.report_outcome(context, status, erasure_number, _FINISHED_MESSAGE, _COPIES_NOTE)
 
 
-async def _warn_of_remaining_parents(session: Session, result: "Deleted") -> None:
+async def _warn_of_remaining_parents(context: Context, result: "Deleted") -> None:
     for parent in sorted(result.parents - set(result.ids)):
-        if await _task_exists(session, parent):
+        if await _task_exists(context, parent):
             say(f"warning: the run {escaped(parent)} stays, and its journal keeps the results of its children")
 
 
-async def _task_exists(session: Session, id_: str) -> bool:
+async def _task_exists(context: Context, id_: str) -> bool:
     try:
-        await session.client.tasks.get(id_)
+        await context.client.tasks.get(id_)
     except NotFound:
         return False
     return True

@@ -9,9 +9,9 @@ import typer
 from kvstore.client.errors import PreconditionFailed
 from kvstore.common.reserved import SUBSCRIPTION_QUEUE
 from kvstore.kvctl.commands.task import arguments, output
+from kvstore.kvctl.context import Context
 from kvstore.kvctl.failures import usage
 from kvstore.kvctl.formats import say
-from kvstore.kvctl.session import Session
 from kvstore.kvctl.tables import open_table
 
 if TYPE_CHECKING:
@@ -27,7 +27,7 @@ class Order(StrEnum):
 
 
 async def task_list(
-    session: Session,
+    context: Context,
     queue: arguments.Queue = None,
     state: arguments.State = None,
     name: arguments.Name = None,
@@ -86,20 +86,20 @@ async def task_list(
         order = Order.NEWEST
 
     if order is None:
-        order = await _choose_order(session, filters)
+        order = await _choose_order(context, filters)
 
     # Fetch one task more than the limit, to find out whether the list is complete.
     fetch_limit = NO_LIMIT if limit == NO_LIMIT else limit + 1
-    tasks = session.client.tasks.find_all(newest_first=order is Order.NEWEST, limit=fetch_limit, **filters)
-    await _print_tasks(session, tasks, limit)
+    tasks = context.client.tasks.find_all(newest_first=order is Order.NEWEST, limit=fetch_limit, **filters)
+    await _print_tasks(context, tasks, limit)
 
 
-async def _print_tasks(session: Session, tasks: AsyncIterator["TaskInfo"], limit: int) -> None:
+async def _print_tasks(context: Context, tasks: AsyncIterator["TaskInfo"], limit: int) -> None:
     """Print up to `limit` tasks: as a table for people, and as they arrive for scripts."""
     count = 0
     partial_matches = 0
     has_more = False
-    with open_table(session, output.TASK_TITLES) as add_row:
+    with open_table(context, output.TASK_TITLES) as add_row:
         async for task in tasks:
             if limit != NO_LIMIT and count == limit:  # the caller has fetched one task beyond the limit
                 has_more = True
@@ -107,10 +107,10 @@ async def _print_tasks(session: Session, tasks: AsyncIterator["TaskInfo"], limit
             count += 1
             if task.is_partial_match:
                 partial_matches += 1
-            if session.is_for_people:
+            if context.is_for_people:
                 add_row(output.readable_row(task))
             else:
-                output.show_record(session, task, "\t".join(output.task_row(task)))
+                output.show_record(context, task, "\t".join(output.task_row(task)))
     if partial_matches:
         say(
             f"warning: in {partial_matches} of these tasks, the text is only a part of a longer word, number or address"
@@ -119,19 +119,19 @@ async def _print_tasks(session: Session, tasks: AsyncIterator["TaskInfo"], limit
         say("there are more tasks; see --limit")
 
 
-async def _choose_order(session: Session, filters: "TaskFilters") -> Order:
+async def _choose_order(context: Context, filters: "TaskFilters") -> Order:
     """Choose the order if --order is omitted: newest first for a terminal or a table, and by ID for scripts.
 
     If the cluster cannot list the newest tasks first, print the reason and sort by ID.
     """
     # A newest-first list would omit a subscription's messages.
     is_subscription = filters.get("queue", "").startswith(SUBSCRIPTION_QUEUE)
-    if is_subscription or not session.is_for_people:
+    if is_subscription or not context.is_for_people:
         return Order.ID
 
     try:
         # This query is a probe, which fails if the index is not available.
-        await session.client.tasks.find(newest_first=True, limit=1, **filters)
+        await context.client.tasks.find(newest_first=True, limit=1, **filters)
     except PreconditionFailed as error:
         say(f"the tasks are sorted by ID: {error.message}")
         return Order.ID

@@ -10,8 +10,8 @@ from kvstore.client.task_states import FINISHED, state_word
 from kvstore.common.task_calls import call_arguments
 from kvstore.common.times import shown_ns
 from kvstore.kvctl.changes import iso_time
+from kvstore.kvctl.context import Context
 from kvstore.kvctl.formats import base64_text, escaped, joined, present, write, write_fields
-from kvstore.kvctl.session import Session
 from kvstore.kvctl.settings import WriteOut
 
 if TYPE_CHECKING:
@@ -154,18 +154,18 @@ def record_json(record: "TaskInfo | QueueInfo | ScheduleInfo | SubscriptionInfo 
     return document
 
 
-def show_record(session: Session, record: "TaskInfo | QueueInfo | ScheduleInfo", *lines: str) -> None:
+def show_record(context: Context, record: "TaskInfo | QueueInfo | ScheduleInfo", *lines: str) -> None:
     """Print one item of a list.
 
     `lines` is the output for `-w simple`. For people, nothing is printed: the caller prints a table.
     """
-    if session.write_out is WriteOut.FIELDS:
+    if context.write_out is WriteOut.FIELDS:
         for name, value in asdict(record).items():
             if value or name not in _OPTIONAL_FIELDS:
                 _write_field(name, value)
         write()
-    elif not session.is_for_people:
-        session.show(record_json(record), *lines)
+    elif not context.is_for_people:
+        context.show(record_json(record), *lines)
 
 
 def _write_field(name: str, value: object) -> None:

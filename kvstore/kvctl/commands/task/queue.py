@@ -5,9 +5,9 @@ from typing import TYPE_CHECKING, Annotated, Final
 import typer
 
 from kvstore.kvctl.commands.task.output import show_record
+from kvstore.kvctl.context import Context
 from kvstore.kvctl.failures import Failure, usage
 from kvstore.kvctl.formats import escaped, joined, size
-from kvstore.kvctl.session import Session
 from kvstore.kvctl.tables import show_table
 
 if TYPE_CHECKING:
@@ -29,7 +29,7 @@ QUEUE_TITLES: Final = (
 
 
 async def task_queue(
-    session: Session,
+    context: Context,
     name: Annotated[str, typer.Argument(help="The queue. Default: all queues.", show_default=False)] = "",
     paused: Annotated[
         bool | None, typer.Option("--pause/--resume", help="Pause or resume assigning the queue's tasks to workers.")
@@ -62,19 +62,19 @@ async def task_queue(
     if has_limits:
         if not name:
             raise usage("task queue: name the queue whose limits you want to change")
-        await session.client.tasks.set_queue(
+        await context.client.tasks.set_queue(
             name, paused=paused, concurrency=concurrency, rate=rate, key_concurrency=key_concurrency
         )
 
-    queues = list(await session.client.tasks.queues(with_finished=session.is_for_people))
+    queues = list(await context.client.tasks.queues(with_finished=context.is_for_people))
     if name:
         queues = [queue for queue in queues if queue.name == name]
         if not queues and not has_limits:
             raise Failure(f"there is no queue {name!r}: it has no tasks and no workers")
 
     for queue in queues:
-        show_record(session, queue, _queue_line(queue))
-    show_table(session, QUEUE_TITLES, map(_queue_row, queues))
+        show_record(context, queue, _queue_line(queue))
+    show_table(context, QUEUE_TITLES, map(_queue_row, queues))
 
 
 def _queue_row(queue: "QueueInfo") -> tuple[object, ...]:

@@ -7,9 +7,9 @@ import typer
 from kvstore.kvctl.changes import iso_time
 from kvstore.kvctl.commands.task.arguments import TaskKey, Workflow, parse_arguments
 from kvstore.kvctl.commands.task.output import show_record
+from kvstore.kvctl.context import Context
 from kvstore.kvctl.failures import usage
 from kvstore.kvctl.formats import escaped
-from kvstore.kvctl.session import Session
 from kvstore.kvctl.tables import show_table
 from kvstore.settings.values import seconds
 
@@ -55,7 +55,7 @@ class _Actions(NamedTuple):
 
 
 async def task_schedule(
-    session: Session,
+    context: Context,
     name: Annotated[
         str, typer.Argument(help="The schedule's name. Default: list all schedules.", show_default=False)
     ] = "",
@@ -116,13 +116,13 @@ async def task_schedule(
     _check_usage(name, queue, definition, actions)
 
     if delete:
-        await session.client.tasks.delete_schedule(name, queue=queue)
+        await context.client.tasks.delete_schedule(name, queue=queue)
         return
     if task:
-        await _set_schedule(session, name, queue, definition, actions)
+        await _set_schedule(context, name, queue, definition, actions)
     elif actions.changes_pause:
-        await session.client.tasks.pause_schedule(name, paused, queue=queue)
-    await _print_schedules(session, name)
+        await context.client.tasks.pause_schedule(name, paused, queue=queue)
+    await _print_schedules(context, name)
 
 
 def _check_usage(name: str, queue: str, definition: _Definition, actions: _Actions) -> None:
@@ -139,10 +139,10 @@ def _check_usage(name: str, queue: str, definition: _Definition, actions: _Actio
         raise usage("task schedule: name the schedule")
 
 
-async def _set_schedule(session: Session, name: str, queue: str, definition: _Definition, actions: _Actions) -> None:
+async def _set_schedule(context: Context, name: str, queue: str, definition: _Definition, actions: _Actions) -> None:
     from kvstore.tasks.function import make_task
 
-    client = session.client
+    client = context.client
     positional, named = parse_arguments("task schedule", definition.arguments)
     template = make_task(definition.task, positional, named, {"queue": queue, "key": definition.key})
     template.is_workflow = definition.is_workflow
@@ -157,11 +157,11 @@ async def _set_schedule(session: Session, name: str, queue: str, definition: _De
     )
 
 
-async def _print_schedules(session: Session, name: str) -> None:
-    schedules = await session.client.tasks.schedules(name=name)
+async def _print_schedules(context: Context, name: str) -> None:
+    schedules = await context.client.tasks.schedules(name=name)
     for schedule in schedules:
-        show_record(session, schedule, "\t".join(_schedule_row(schedule)))
-    show_table(session, SCHEDULE_TITLES, map(_schedule_row, schedules))
+        show_record(context, schedule, "\t".join(_schedule_row(schedule)))
+    show_table(context, SCHEDULE_TITLES, map(_schedule_row, schedules))
 
 
 def _schedule_row(schedule: "ScheduleInfo") -> tuple[str, ...]:

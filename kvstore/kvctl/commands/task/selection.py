@@ -5,9 +5,9 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
+from kvstore.kvctl.context import Context
 from kvstore.kvctl.failures import usage
 from kvstore.kvctl.formats import counted, escaped, present, say
-from kvstore.kvctl.session import Session
 
 if TYPE_CHECKING:
     from kvstore.client.tasks import CancelledTasks, Deleted, TaskFilters
@@ -30,13 +30,13 @@ def require_terminal(subcommand: str) -> None:
         raise usage(f"{subcommand} prompts for confirmation; add --yes when stdin is not a terminal")
 
 
-def show_plan(session: Session, plan: "CancelledTasks | Deleted") -> None:
+def show_plan(context: Context, plan: "CancelledTasks | Deleted") -> None:
     """Print the result of --dry-run."""
     document = present(ids=list(plan.ids))  # the JSON omits empty fields
     if plan.reasons:
         document["refused"] = plan.reasons
     lines = [escaped(id_) for id_ in plan.ids]
-    session.show(document, *lines)
+    context.show(document, *lines)
     say_refusals(plan)
 
 

@@ -12,8 +12,8 @@ from kvstore.client.task_states import FINISHED, state_word
 from kvstore.common.times import shown_ns
 from kvstore.kvctl.changes import iso_time
 from kvstore.kvctl.commands.task import arguments, output
+from kvstore.kvctl.context import Context
 from kvstore.kvctl.formats import counted, escaped, joined, say, write, write_json
-from kvstore.kvctl.session import Session
 from kvstore.kvctl.settings import WriteOut
 from kvstore.kvctl.tables import show_table
 
@@ -25,7 +25,7 @@ DETAIL_LENGTH: Final = 200  # in the timeline, results and errors are truncated 
 CHILDREN_MAX: Final = 20  # `task show` prints at most this many of a run's children, newest first
 
 
-async def task_show(session: Session, id_: arguments.TaskId) -> None:
+async def task_show(context: Context, id_: arguments.TaskId) -> None:
     """Print a task's arguments, headers, state, and result or last error, and a workflow run's children and timeline.
 
     Example:
@@ -33,48 +33,48 @@ async def task_show(session: Session, id_: arguments.TaskId) -> None:
     kvctl task show 5b0c6c1e8f0a4f7e9d5a1f0e7b3c2d19
     """
     try:
-        task = await session.client.tasks.get(id_, exact=False, with_key_holders=True)
+        task = await context.client.tasks.get(id_, exact=False, with_key_holders=True)
     except PreconditionFailed as error:
         # Several queues have a task with this ID. A script may have got the ID from `task submit` and expect it to
         # work, so show the task whose ID matches exactly instead of failing.
-        task = await session.client.tasks.get(id_, with_key_holders=True)
+        task = await context.client.tasks.get(id_, with_key_holders=True)
         say(f"warning: showing the task of the queue {escaped(task.queue)}; {escaped(str(error))}")
-    journal = await session.client.tasks.journal(id_) if task.is_workflow and not task.is_pruned else []
-    if session.is_json:
+    journal = await context.client.tasks.journal(id_) if task.is_workflow and not task.is_pruned else []
+    if context.is_json:
         document = output.record_json(task)
         if task.is_workflow:
             document["journal"] = [output.record_json(entry) for entry in journal]
         write_json(document)
         return
-    if session.write_out is WriteOut.FIELDS:
-        output.show_record(session, task)
+    if context.write_out is WriteOut.FIELDS:
+        output.show_record(context, task)
         return
-    for line in _task_lines(task, session.is_for_people):
+    for line in _task_lines(task, context.is_for_people):
         write(line)
     if any(entry.kind == "child" for entry in journal):
         with suppress(PreconditionFailed):  # a cluster without the task index cannot list children
-            await _show_children(session, id_)
+            await _show_children(context, id_)
     if journal:
-        _show_timeline(session, journal)
+        _show_timeline(context, journal)
 
 
-def _show_timeline(session: Session, journal: Sequence["JournalEntry"]) -> None:
+def _show_timeline(context: Context, journal: Sequence["JournalEntry"]) -> None:
     write("Timeline:")
-    rows = _timeline(journal, session.is_for_people)
-    if session.is_for_people:
-        show_table(session, TIMELINE_TITLES, rows)
+    rows = _timeline(journal, context.is_for_people)
+    if context.is_for_people:
+        show_table(context, TIMELINE_TITLES, rows)
     else:
         for _number, *cells in rows:  # the output for scripts has no ENTRY column
             write("\t".join(cells))
 
 
-async def _show_children(session: Session, id_: str) -> None:
-    children = [child async for child in session.client.tasks.find_all(parent=id_, limit=CHILDREN_MAX + 1)]
+async def _show_children(context: Context, id_: str) -> None:
+    children = [child async for child in context.client.tasks.find_all(parent=id_, limit=CHILDREN_MAX + 1)]
     if children:
         write("Children:")
         rows = [output.readable_row(child) for child in children[:CHILDREN_MAX]]
-        if session.is_for_people:
-            show_table(session, output.TASK_TITLES, rows)
+        if context.is_for_people:
+            show_table(context, output.TASK_TITLES, rows)
         else:
             _write_aligned([output.TASK_TITLES, *rows])
     if len(children) > CHILDREN_MAX:

@@ -12,9 +12,9 @@ from kvstore.common.durations import DURATION_MS_MAX
 from kvstore.kvctl.arguments import Headers, parse_headers
 from kvstore.kvctl.commands.task.arguments import POLL_SECONDS, TaskKey, Workflow, parse_arguments
 from kvstore.kvctl.commands.task.output import note, record_json, state
+from kvstore.kvctl.context import Context, SimpleOrJson
 from kvstore.kvctl.failures import Failure
 from kvstore.kvctl.formats import escaped, joined, present, write, write_json
-from kvstore.kvctl.session import Session, SimpleOrJson
 from kvstore.settings.values import seconds
 
 if TYPE_CHECKING:
@@ -25,7 +25,7 @@ WAIT_SECONDS: Final = 30.0  # timeout of each request that waits for a task to c
 
 
 async def task_submit(
-    session: SimpleOrJson,
+    context: SimpleOrJson,
     name: Annotated[str, typer.Argument(help="The name of the task function to run.")],
     arguments: Annotated[
         list[str] | None,
@@ -128,7 +128,7 @@ async def task_submit(
     for header_name, text in parse_headers("task submit", header).items():
         task.headers.add(name=header_name, value=text)
 
-    submitted = await session.client.tasks.submit([task])
+    submitted = await context.client.tasks.submit([task])
     stored_id = submitted.ids[0]  # for a duplicate, the ID of the existing task
     # If the client had to send the request again, the cluster may have stored the task the first time, and now reports
     # a duplicate. That is not shown to the user if the task's ID was generated.
@@ -137,9 +137,9 @@ async def task_submit(
     if duplicate:
         print(f"no task was created: this is a duplicate of {escaped(stored_id)}", file=sys.stderr)
     if wait:
-        await _wait_and_print_result(session, stored_id)
+        await _wait_and_print_result(context, stored_id)
     else:
-        session.show(present(id=stored_id, duplicate=duplicate), stored_id)
+        context.show(present(id=stored_id, duplicate=duplicate), stored_id)
 
 
 def _timeout(text: str | None, flag: str) -> float:
@@ -147,15 +147,15 @@ def _timeout(text: str | None, flag: str) -> float:
     return 0 if text is None else seconds(text, flag) or DURATION_MS_MAX / 1000
 
 
-async def _wait_and_print_result(session: Session, id_: str) -> None:
+async def _wait_and_print_result(context: Context, id_: str) -> None:
     print(f"waiting for task {escaped(id_)}", file=sys.stderr)  # so that the user can look up the task after Ctrl-C
     task: TaskInfo | None = None
     while task is None or task.state not in FINISHED:
         try:
-            task = await session.client.tasks.get(id_, wait=True, timeout=WAIT_SECONDS)
+            task = await context.client.tasks.get(id_, wait=True, timeout=WAIT_SECONDS)
         except Unavailable:  # the task is stored, so an outage only delays its result
             await asyncio.sleep(POLL_SECONDS)
-    if session.is_json:
+    if context.is_json:
         write_json(record_json(task))
     elif task.result:
         write(task.result)

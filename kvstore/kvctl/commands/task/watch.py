@@ -14,9 +14,9 @@ import typer
 from kvstore.client.task_states import FINISHED, state_word
 from kvstore.kvctl.commands.task.arguments import POLL_SECONDS
 from kvstore.kvctl.commands.task.output import note, show_record, task_row
+from kvstore.kvctl.context import Context, NoTable
 from kvstore.kvctl.failures import Failure
 from kvstore.kvctl.formats import escaped, flush, joined, say
-from kvstore.kvctl.session import NoTable, Session
 
 if TYPE_CHECKING:
     from kvstore.client.tasks import TaskInfo
@@ -27,7 +27,7 @@ _PROGRESS_NUMBERS: Final = re.compile(r"(\d+(?:\.\d+)?) ?(?:%|(?:/|of) ?(\d+(?:\
 
 
 async def task_watch(
-    session: NoTable,
+    context: NoTable,
     ids: Annotated[
         list[str] | None,
         typer.Argument(metavar="[ID]...", help="The tasks to watch. Default: the tasks that are running now."),
@@ -46,14 +46,14 @@ async def task_watch(
     """
     unsuccessful = 0
     if ids:
-        tasks: Sequence[TaskInfo] = await asyncio.gather(*[session.client.tasks.get(id_) for id_ in ids])
+        tasks: Sequence[TaskInfo] = await asyncio.gather(*[context.client.tasks.get(id_) for id_ in ids])
     else:
-        tasks = [task async for task in session.client.tasks.find_all(state="running", limit=WATCHED_MAX + 1)]
+        tasks = [task async for task in context.client.tasks.find_all(state="running", limit=WATCHED_MAX + 1)]
         if len(tasks) > WATCHED_MAX:
             say(f"more than {WATCHED_MAX} tasks are running; the others are not watched")
             tasks = tasks[:WATCHED_MAX]
 
-    display = _bar_display() if session.is_for_people else _line_display(session)
+    display = _bar_display() if context.is_for_people else _line_display(context)
     with display as show:
         while tasks:
             for task in tasks:
@@ -63,7 +63,7 @@ async def task_watch(
             tasks = [task for task in tasks if task.state not in FINISHED]
             if tasks:
                 await asyncio.sleep(POLL_SECONDS)
-                tasks = await asyncio.gather(*[session.client.tasks.get(task.id) for task in tasks])
+                tasks = await asyncio.gather(*[context.client.tasks.get(task.id) for task in tasks])
     if unsuccessful:
         raise Failure(f"tasks that were dead-lettered or cancelled: {unsuccessful}; see `kvctl task show ID`")
 
@@ -72,14 +72,14 @@ Show = Callable[["TaskInfo"], None]
 
 
 @contextmanager
-def _line_display(session: Session) -> Iterator[Show]:
+def _line_display(context: Context) -> Iterator[Show]:
     """Yield a function that prints a task, unless the task is unchanged since it was last printed."""
     shown: dict[str, TaskInfo] = {}
 
     def show(task: "TaskInfo") -> None:
         if shown.get(task.id) != task:
             shown[task.id] = task
-            show_record(session, task, "\t".join(task_row(task)))
+            show_record(context, task, "\t".join(task_row(task)))
             flush()
 
     yield show

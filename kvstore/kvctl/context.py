@@ -1,4 +1,4 @@
-"""The `Session` that each subcommand receives. The client and protobuf are imported only when they are needed."""
+"""The `Context` that each subcommand receives. The client and protobuf are imported only when they are needed."""
 
 import asyncio
 import getpass
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 _REASON_MARKER: Final = "last error: UNKNOWN: "
 
 
-class Session:
+class Context:
     """One invocation of a subcommand: its settings, its clients, and output in the format that the user chose."""
 
     def __init__(self, settings: Settings) -> None:
@@ -149,7 +149,7 @@ class Session:
             self.show(document, *(", ".join(map(cell, row)) for row in rows))
 
 
-# Annotations for a subcommand's `session` parameter that restrict its output formats. Other formats are usage errors.
-SimpleOrJson: TypeAlias = Annotated[Session, WriteOut.SIMPLE, WriteOut.JSON]
-NoFields: TypeAlias = Annotated[Session, WriteOut.SIMPLE, WriteOut.JSON, WriteOut.TABLE]
-NoTable: TypeAlias = Annotated[Session, WriteOut.SIMPLE, WriteOut.JSON, WriteOut.FIELDS]
+# Annotations for a subcommand's `context` parameter that restrict its output formats. Other formats are usage errors.
+SimpleOrJson: TypeAlias = Annotated[Context, WriteOut.SIMPLE, WriteOut.JSON]
+NoFields: TypeAlias = Annotated[Context, WriteOut.SIMPLE, WriteOut.JSON, WriteOut.TABLE]
+NoTable: TypeAlias = Annotated[Context, WriteOut.SIMPLE, WriteOut.JSON, WriteOut.FIELDS]
