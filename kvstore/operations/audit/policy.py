@@ -7,9 +7,12 @@ decides. Administrative requests are logged whatever the rules say.
 from collections.abc import Sequence
 from typing import Final, final
 
+from google.protobuf.message import Message
+from google.protobuf.message_factory import GetMessageClass
+
 from kvstore.common.reserved import QUEUE_KEYS, SUBSCRIPTION_KEYS
-from kvstore.common.rpcs import Trait, with_trait
-from kvstore.operations.audit.methods import kind_of, request_type
+from kvstore.common.rpc_descriptors import method_descriptor
+from kvstore.common.rpcs import RPCS, Trait, with_trait
 from kvstore.settings.audit import AuditRule
 
 # This many bytes at the start of a response contain its header and, for a transaction, the field `succeeded`.
@@ -21,6 +24,20 @@ _COMPLETE_MANY: Final = "/kvstore.v1.Tasks/CompleteMany"
 _MAY_START_BACKUP: Final = with_trait(Trait.STARTS_JOBS)
 _RARE_WITH_TASK_IDS: Final = with_trait(Trait.TASK_IDS)
 _FREQUENT_WITH_TASK_IDS: Final = with_trait(Trait.HOT_TASK_IDS)
+
+
+def kind_of(method: str) -> str:
+    """Return the kind of a method's requests. `Description.kind` refines it for a single request."""
+    rpc = RPCS.get(method)
+    return "admin" if rpc is None else rpc.audit  # the refusal of an undeclared method is always logged
+
+
+def request_type(method: str) -> type[Message] | None:
+    """Return the class of a method's requests, or None for gRPC's own services, which are not in our pool."""
+    try:
+        return GetMessageClass(method_descriptor(method).input_type)
+    except KeyError:
+        return None
 
 
 @final

@@ -19,7 +19,7 @@ async def test_bootstrap_election_restart_and_stop_log_no_warning(
 ) -> None:
     # On a busy machine, the first readings of the clocks may be late.
     monkeypatch.setattr("kvstore.store.clocks.clocks.START_SECONDS", 60.0)
-    monkeypatch.setattr("kvstore.store.timeout_advice.SETTLED_SECONDS", 3600.0)
+    monkeypatch.setattr("kvstore.store.leadership.SETTLED_SECONDS", 3600.0)
     with capture_logs() as lines:
         async with Live(tmp_path, 3) as live:
             leader = await live.leader()

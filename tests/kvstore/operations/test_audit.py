@@ -29,7 +29,7 @@ from kvstore.cli.commands import app
 from kvstore.client import Client, SyncClient
 from kvstore.common.reserved import BACKUP_QUEUE, SUBSCRIPTION_QUEUE
 from kvstore.embedded import Member
-from kvstore.operations.audit.methods import kind_of, request_type
+from kvstore.operations.audit.policy import kind_of, request_type
 from kvstore.operations.gateway.json.routes import ROUTES
 from kvstore.pb import keys_pb2, tasks_pb2
 from kvstore.pb import rpc_pb2 as pb

@@ -3,7 +3,7 @@
 import pytest
 from structlog.testing import capture_logs
 
-from kvstore.store.timeout_advice import SETTLED_SECONDS, TimeoutAdvice
+from kvstore.store.leadership import SETTLED_SECONDS, TimeoutAdvice
 
 
 @pytest.mark.parametrize(
