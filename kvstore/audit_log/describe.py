@@ -14,8 +14,8 @@ from typing import Any, Final, final
 
 from google.protobuf.message import DecodeError, Message
 
-from kvstore.audit_log.accesses import MESSAGES_MAX, Access, accesses_of, no_key, queue_access, subscribed_keys
 from kvstore.audit_log.fields import Renderer
+from kvstore.common.accesses import MESSAGES_MAX, Access, accesses_of, no_key, queue_access, subscribed_keys
 from kvstore.common.reserved import BACKUP_QUEUE, QUEUE_KEYS, SUBSCRIPTION_QUEUE
 from kvstore.pb.tasks_pb2 import Subscription
 

@@ -11,7 +11,7 @@ from typing import Any, Final, NamedTuple, final
 from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import Message
 
-from kvstore.audit_log.accesses import MESSAGES_MAX
+from kvstore.common.accesses import MESSAGES_MAX
 from kvstore.common.redaction import redact_urls
 
 # The only fields of type string or bytes that are shown.

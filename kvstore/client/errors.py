@@ -184,7 +184,7 @@ class UpgradeRequired(PreconditionFailed):
 
 
 class PermissionDenied(ClientError):
-    """The user lacks a required permission."""
+    """The user lacks a required permission. `message` is etcd's text, to which `str` adds the request's keys."""
 
     code = Code.PERMISSION_DENIED
 

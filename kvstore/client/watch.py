@@ -18,6 +18,7 @@ from collections.abc import AsyncIterator
 from types import TracebackType
 from typing import Final, Literal, Self, TypedDict
 
+from kvstore.client.calls.statuses import name_denied_keys
 from kvstore.client.errors import ClientError, Compacted
 from kvstore.client.types import Bytes, Event, Header, WatchResponse, key_range
 from kvstore.client.watch_hub import WatchHub
@@ -220,6 +221,7 @@ class Watch:
         self._created.set()
 
     def failed(self, error: ClientError) -> None:
+        name_denied_keys(error, self._request)
         self._error = error
         self._created.set()
         self._arrived.set()

@@ -168,6 +168,7 @@ _SERVICES: Final = {
     },
     "kvstore.v1.Peers": {
         "List": Rpc("any_user", "status", _I.READ, ["/v3/cluster/peers"], _T.OPERATOR | _T.OWN_STATUS | _T.NO_QUORUM),
+        "Top": Rpc("root", "read", _I.READ, ["/v3/cluster/top"], _T.OPERATOR | _T.LEARNER | _T.NO_QUORUM | _T.WAITS),
         "SetVoters": Rpc("root", "admin", _I.UNKEYED, ["/v3/cluster/voters"], _T.OPERATOR),
         "Invite": Rpc("root", "admin", _I.UNKEYED, ["/v3/cluster/member/invite"], _T.OPERATOR),
         "Check": Rpc("root", "read", _I.READ, [], _T.OPERATOR),

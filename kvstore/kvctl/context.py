@@ -100,7 +100,7 @@ class Context:
         urls: the endpoints to probe. Default: those of --endpoints.
         """
         if not isinstance(error, Unavailable):
-            return error.message
+            return str(error)  # that of a denial has the request's keys
 
         problems = await asyncio.gather(*map(self._diagnose, urls or self.settings.endpoints))
         diagnosis = joined("; ", *problems)

@@ -119,7 +119,7 @@ def explain(error: errors.ClientError, reason: str = "") -> Failure:
     if isinstance(error, errors.RevisionError) and error.message.endswith("partial=True"):
         return Failure(error.message.removesuffix("partial=True") + "--partial")
 
-    message = reason or error.message or error.code.name
+    message = reason or str(error) or error.code.name
     step = _next_step(error)
     code = ExitCode.ERROR
     if KvError(error.code, error.message) not in _DEFINITE_REJECTIONS:

@@ -12,7 +12,7 @@ SECTIONS: Final = {
     ),
     "Leases, locks and elections": ("lease", "lock", "elect"),
     "Messages and tasks": ("topic", "subscription", "stream", "task"),
-    "Cluster": ("member", "peers", "endpoint", "move-leader", "time", "feature-level", "downgrade"),
+    "Cluster": ("member", "peers", "top", "endpoint", "move-leader", "time", "feature-level", "downgrade"),
     "Maintenance": ("check", "alarm", "compact", "defrag", "job", "debug"),
     "Backups and copies": ("backup", "snapshot", "diff", "apply", "import", "export", "make-mirror"),
     "Users and quotas": ("auth", "user", "role", "team", "quota"),

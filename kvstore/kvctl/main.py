@@ -75,6 +75,7 @@ MODULES: Final = {
         "move-leader",
     ),
     "peers": ("peers",),
+    "top": ("top",),
     "time": ("time",),
     "feature_level": ("feature-level",),
     "endpoint": ("endpoint status", "endpoint health", "endpoint hashkv"),

@@ -10,6 +10,8 @@ from kvstore.errors import NOT_APPLIED, NOT_SUPPORTED_FOR_LEARNER, Code, KvError
 from kvstore.member.server import KvServer
 from kvstore.operations.audit.auditor import Auditor
 from kvstore.operations.jobs.worker import MemberJobs
+from kvstore.operations.load.request_log import RequestLog
+from kvstore.operations.load.top import Top
 from kvstore.operations.services.history import HistoryService
 from kvstore.operations.services.maintenance import MaintenanceService
 from kvstore.operations.services.peers import PeersService
@@ -80,11 +82,17 @@ def register(rpc: RpcServer, server: KvServer) -> Services:
     rpc.waiting_room = server.waiting_room
     server.user_quotas.guard(rpc)
 
+    request_log = RequestLog(server.auth, server.replica.now)
+    rpc.on_denied = request_log.denied
+    server.waiting_room.on_slow = request_log.slow_call
+    server.replica.machine.slow_seconds = server.config.warning_apply_duration
+    server.replica.machine.on_slow = request_log.slow_apply
+
     services = Services(server)
     rpc.audit = services.auditor.method
     _add_services_of_store(rpc, server, services)
     _add_services_of_queues(rpc, server, services)
-    _add_services_of_operations(rpc, server)
+    _add_services_of_operations(rpc, server, services)
     health.register(rpc)
     if server.config.enable_grpc_reflection:
         from kvstore.store.services import reflection
@@ -117,7 +125,7 @@ def _add_services_of_queues(rpc: RpcServer, server: KvServer, services: Services
     ).register(rpc)
 
 
-def _add_services_of_operations(rpc: RpcServer, server: KvServer) -> None:
+def _add_services_of_operations(rpc: RpcServer, server: KvServer, services: Services) -> None:
     replica, auth, peers, eraser = server.replica, server.auth, server.peers, server.eraser
     history = _new(HistoryService, replica, auth, server.history, eraser)
     rpc.add_servicer(history_pb2_grpc.add_HistoryServicer_to_server, history)
@@ -127,10 +135,11 @@ def _add_services_of_operations(rpc: RpcServer, server: KvServer) -> None:
         *(eraser, server.defragmenter, server.snapshot_files),
     )
     rpc.add_servicer(rpc_pb2_grpc.add_MaintenanceServicer_to_server, maintenance)
+    top = Top(rpc, auth, server.leader_calls, services.watch.open_watches)
     peers_service = _new(
         PeersService,
         *(replica, auth, peers, server.features, server.clocks, server.membership, server.admission),
-        *(eraser, server.corruption, server.backups, server.shipper, server.overview),
+        *(eraser, server.corruption, server.backups, server.shipper, server.overview, top),
     )
     rpc.add_servicer(peer_pb2_grpc.add_PeersServicer_to_server, peers_service)
 

@@ -312,6 +312,139 @@ class MemberClock(_message.Message):
 Global___MemberClock: _TypeAlias = MemberClock  # noqa: Y015
 
 @_typing.final
+class TopRequest(_message.Message):
+    """The request of Peers.Top."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TopRequest: _TypeAlias = TopRequest  # noqa: Y015
+
+@_typing.final
+class TopResponse(_message.Message):
+    """The response of Peers.Top."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    HEADER_FIELD_NUMBER: _builtins.int
+    MEMBERS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def header(self) -> _rpc_pb2.ResponseHeader: ...
+    @_builtins.property
+    def members(self) -> _containers.RepeatedCompositeFieldContainer[Global___MemberLoad]:
+        """One entry for each member."""
+
+    def __init__(
+        self,
+        *,
+        header: _rpc_pb2.ResponseHeader | None = ...,
+        members: _abc.Iterable[Global___MemberLoad] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "members", b"members"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TopResponse: _TypeAlias = TopResponse  # noqa: Y015
+
+@_typing.final
+class MemberLoad(_message.Message):
+    """The load that one member has measured."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    MEMBER_FIELD_NUMBER: _builtins.int
+    ERROR_FIELD_NUMBER: _builtins.int
+    LOADS_FIELD_NUMBER: _builtins.int
+    error: _builtins.str
+    """Why the member has not measured its load. Empty: it has."""
+    @_builtins.property
+    def member(self) -> _rpc_pb2.Member:
+        """The member's id, name and URLs."""
+
+    @_builtins.property
+    def loads(self) -> _containers.RepeatedCompositeFieldContainer[Global___Load]:
+        """In no particular order."""
+
+    def __init__(
+        self,
+        *,
+        member: _rpc_pb2.Member | None = ...,
+        error: _builtins.str = ...,
+        loads: _abc.Iterable[Global___Load] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["member", b"member"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "loads", b"loads", "member", b"member"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___MemberLoad: _TypeAlias = MemberLoad  # noqa: Y015
+
+@_typing.final
+class Load(_message.Message):
+    """What one connection does with one method and key. Under high load, the numbers are estimated from a sample."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    USER_FIELD_NUMBER: _builtins.int
+    ADDRESS_FIELD_NUMBER: _builtins.int
+    METHOD_FIELD_NUMBER: _builtins.int
+    KEY_FIELD_NUMBER: _builtins.int
+    REQUESTS_FIELD_NUMBER: _builtins.int
+    RECEIVED_BYTES_FIELD_NUMBER: _builtins.int
+    SENT_BYTES_FIELD_NUMBER: _builtins.int
+    SECONDS_FIELD_NUMBER: _builtins.int
+    WATCHES_FIELD_NUMBER: _builtins.int
+    user: _builtins.str
+    """Empty: the caller has no valid login."""
+    address: _builtins.str
+    """HOST:PORT."""
+    method: _builtins.str
+    """Such as "etcdserverpb.KV/Put"."""
+    key: _builtins.str
+    """A request's first key, as printable text: "a", "a/*" for a prefix, or "[a, c)"."""
+    requests: _builtins.float
+    """Per second, including refused requests and the messages of streams."""
+    received_bytes: _builtins.float
+    """Per second."""
+    sent_bytes: _builtins.float
+    """Per second."""
+    seconds: _builtins.float
+    """The time from request to response, summed over the requests of one second."""
+    watches: _builtins.float
+    """The number of open watches."""
+    def __init__(
+        self,
+        *,
+        user: _builtins.str = ...,
+        address: _builtins.str = ...,
+        method: _builtins.str = ...,
+        key: _builtins.str = ...,
+        requests: _builtins.float = ...,
+        received_bytes: _builtins.float = ...,
+        sent_bytes: _builtins.float = ...,
+        seconds: _builtins.float = ...,
+        watches: _builtins.float = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "key", b"key", "method", b"method", "received_bytes", b"received_bytes", "requests", b"requests", "seconds", b"seconds", "sent_bytes", b"sent_bytes", "user", b"user", "watches", b"watches"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Load: _TypeAlias = Load  # noqa: Y015
+
+@_typing.final
 class CorrectTimeRequest(_message.Message):
     """The request of Peers.CorrectTime."""
 

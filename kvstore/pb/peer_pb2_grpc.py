@@ -113,6 +113,11 @@ class LeaderStub:
                 request_serializer=kvstore_dot_v1_dot_history__pb2.ErasuresRequest.SerializeToString,
                 response_deserializer=kvstore_dot_v1_dot_history__pb2.ErasureProgress.FromString,
                 _registered_method=True)
+        self.Top = channel.unary_unary(
+                '/kvstore.v1.Leader/Top',
+                request_serializer=kvstore_dot_v1_dot_peer__pb2.TopRequest.SerializeToString,
+                response_deserializer=kvstore_dot_v1_dot_peer__pb2.MemberLoad.FromString,
+                _registered_method=True)
 
 
 class LeaderServicer:
@@ -272,6 +277,14 @@ class LeaderServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def Top(self, request, context):
+        """Measures the load of the member's own clients.
+        """
+        import grpc
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_LeaderServicer_to_server(servicer, server):
     import grpc
@@ -365,6 +378,11 @@ def add_LeaderServicer_to_server(servicer, server):
                     servicer.Erased,
                     request_deserializer=kvstore_dot_v1_dot_history__pb2.ErasuresRequest.FromString,
                     response_serializer=kvstore_dot_v1_dot_history__pb2.ErasureProgress.SerializeToString,
+            ),
+            'Top': grpc.unary_unary_rpc_method_handler(
+                    servicer.Top,
+                    request_deserializer=kvstore_dot_v1_dot_peer__pb2.TopRequest.FromString,
+                    response_serializer=kvstore_dot_v1_dot_peer__pb2.MemberLoad.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -887,6 +905,34 @@ class Leader:
             metadata,
             _registered_method=True)
 
+    @staticmethod
+    def Top(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        import grpc
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/kvstore.v1.Leader/Top',
+            kvstore_dot_v1_dot_peer__pb2.TopRequest.SerializeToString,
+            kvstore_dot_v1_dot_peer__pb2.MemberLoad.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
 
 class PeersStub:
     """Cluster administration, served on the client port. Only Check sets the revision in its response header.
@@ -902,6 +948,11 @@ class PeersStub:
                 '/kvstore.v1.Peers/List',
                 request_serializer=kvstore_dot_v1_dot_peer__pb2.ListPeersRequest.SerializeToString,
                 response_deserializer=kvstore_dot_v1_dot_peer__pb2.ListPeersResponse.FromString,
+                _registered_method=True)
+        self.Top = channel.unary_unary(
+                '/kvstore.v1.Peers/Top',
+                request_serializer=kvstore_dot_v1_dot_peer__pb2.TopRequest.SerializeToString,
+                response_deserializer=kvstore_dot_v1_dot_peer__pb2.TopResponse.FromString,
                 _registered_method=True)
         self.SetVoters = channel.unary_unary(
                 '/kvstore.v1.Peers/SetVoters',
@@ -968,6 +1019,15 @@ class PeersServicer:
         """Returns the status of every member, and which members can reach each other. The responding member queries the
         others.
         Permission: any user.
+        """
+        import grpc
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def Top(self, request, context):
+        """Measures for two seconds who loads each member. The responding member queries the others.
+        Permission: the root role.
         """
         import grpc
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -1093,6 +1153,11 @@ def add_PeersServicer_to_server(servicer, server):
                     request_deserializer=kvstore_dot_v1_dot_peer__pb2.ListPeersRequest.FromString,
                     response_serializer=kvstore_dot_v1_dot_peer__pb2.ListPeersResponse.SerializeToString,
             ),
+            'Top': grpc.unary_unary_rpc_method_handler(
+                    servicer.Top,
+                    request_deserializer=kvstore_dot_v1_dot_peer__pb2.TopRequest.FromString,
+                    response_serializer=kvstore_dot_v1_dot_peer__pb2.TopResponse.SerializeToString,
+            ),
             'SetVoters': grpc.unary_unary_rpc_method_handler(
                     servicer.SetVoters,
                     request_deserializer=kvstore_dot_v1_dot_peer__pb2.SetVotersRequest.FromString,
@@ -1178,6 +1243,34 @@ class Peers:
             '/kvstore.v1.Peers/List',
             kvstore_dot_v1_dot_peer__pb2.ListPeersRequest.SerializeToString,
             kvstore_dot_v1_dot_peer__pb2.ListPeersResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Top(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        import grpc
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/kvstore.v1.Peers/Top',
+            kvstore_dot_v1_dot_peer__pb2.TopRequest.SerializeToString,
+            kvstore_dot_v1_dot_peer__pb2.TopResponse.FromString,
             options,
             channel_credentials,
             insecure,

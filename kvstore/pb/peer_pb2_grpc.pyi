@@ -89,6 +89,8 @@ class LeaderStub:
     """Makes the leader's log time jump forward to the time on which a majority of the voters' clocks agree."""
     Erased: _grpc.UnaryUnaryMultiCallable[_history_pb2.ErasuresRequest, _history_pb2.ErasureProgress]
     """Returns the member's progress with erasures."""
+    Top: _grpc.UnaryUnaryMultiCallable[_peer_pb2.TopRequest, _peer_pb2.MemberLoad]
+    """Measures the load of the member's own clients."""
 
 @_typing.type_check_only
 class LeaderAsyncStub(LeaderStub):
@@ -145,6 +147,8 @@ class LeaderAsyncStub(LeaderStub):
     """Makes the leader's log time jump forward to the time on which a majority of the voters' clocks agree."""
     Erased: _aio.UnaryUnaryMultiCallable[_history_pb2.ErasuresRequest, _history_pb2.ErasureProgress]  # type: ignore[assignment]
     """Returns the member's progress with erasures."""
+    Top: _aio.UnaryUnaryMultiCallable[_peer_pb2.TopRequest, _peer_pb2.MemberLoad]  # type: ignore[assignment]
+    """Measures the load of the member's own clients."""
 
 class LeaderServicer(metaclass=_abc_1.ABCMeta):
     """Internal: served on the peer port. Only the leader serves ChangeMembers, PrepareStop, KeepAliveLeases, TimeToLive and
@@ -307,6 +311,14 @@ class LeaderServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_history_pb2.ErasureProgress, _abc.Awaitable[_history_pb2.ErasureProgress]]:
         """Returns the member's progress with erasures."""
 
+    @_abc_1.abstractmethod
+    def Top(
+        self,
+        request: _peer_pb2.TopRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_peer_pb2.MemberLoad, _abc.Awaitable[_peer_pb2.MemberLoad]]:
+        """Measures the load of the member's own clients."""
+
 def add_LeaderServicer_to_server(servicer: LeaderServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...
 
 class PeersStub:
@@ -320,6 +332,10 @@ class PeersStub:
     """Returns the status of every member, and which members can reach each other. The responding member queries the
     others.
     Permission: any user.
+    """
+    Top: _grpc.UnaryUnaryMultiCallable[_peer_pb2.TopRequest, _peer_pb2.TopResponse]
+    """Measures for two seconds who loads each member. The responding member queries the others.
+    Permission: the root role.
     """
     SetVoters: _grpc.UnaryUnaryMultiCallable[_peer_pb2.SetVotersRequest, _peer_pb2.SetVotersResponse]
     """Sets the number of voters that the autopilot maintains.
@@ -386,6 +402,10 @@ class PeersAsyncStub(PeersStub):
     """Returns the status of every member, and which members can reach each other. The responding member queries the
     others.
     Permission: any user.
+    """
+    Top: _aio.UnaryUnaryMultiCallable[_peer_pb2.TopRequest, _peer_pb2.TopResponse]  # type: ignore[assignment]
+    """Measures for two seconds who loads each member. The responding member queries the others.
+    Permission: the root role.
     """
     SetVoters: _aio.UnaryUnaryMultiCallable[_peer_pb2.SetVotersRequest, _peer_pb2.SetVotersResponse]  # type: ignore[assignment]
     """Sets the number of voters that the autopilot maintains.
@@ -455,6 +475,16 @@ class PeersServicer(metaclass=_abc_1.ABCMeta):
         """Returns the status of every member, and which members can reach each other. The responding member queries the
         others.
         Permission: any user.
+        """
+
+    @_abc_1.abstractmethod
+    def Top(
+        self,
+        request: _peer_pb2.TopRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_peer_pb2.TopResponse, _abc.Awaitable[_peer_pb2.TopResponse]]:
+        """Measures for two seconds who loads each member. The responding member queries the others.
+        Permission: the root role.
         """
 
     @_abc_1.abstractmethod

@@ -41,6 +41,8 @@ COMPATIBLE: Final = [
     _alias("experimental-snapshot-catchup-entries", "int", "snapshot-catchup-entries"),
     _alias("experimental-snapshot-catch-up-entries", "int", "snapshot-catchup-entries"),  # its YAML spelling in etcd
     _alias("experimental-watch-progress-notify-interval", "duration", "watch-progress-notify-interval"),
+    _alias("experimental-warning-apply-duration", "duration", "warning-apply-duration"),
+    _alias("experimental-warning-unary-request-duration", "duration", "warning-unary-request-duration"),
     _alias("compact-hash-check-time", "duration", "experimental-compact-hash-check-time"),
     _alias("corrupt-check-time", "duration", "experimental-corrupt-check-time"),
     _alias("experimental-peer-skip-client-san-verification", "bool", "peer-skip-client-san-verification"),
@@ -135,8 +137,6 @@ COMPATIBLE: Final = [
             "experimental-compaction-sleep-interval",
             "experimental-downgrade-check-time",
             "experimental-enable-v2v3",
-            "experimental-warning-apply-duration",
-            "experimental-warning-unary-request-duration",
             "grpc-additional-server-options",
             "proxy-dial-timeout",
             "proxy-failure-wait",
@@ -146,8 +146,6 @@ COMPATIBLE: Final = [
             "raft-read-timeout",
             "raft-write-timeout",
             "v2-deprecation",
-            "warning-apply-duration",
-            "warning-unary-request-duration",
             "experimental-compaction-batch-limit",
         )
     ],

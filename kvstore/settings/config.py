@@ -30,6 +30,8 @@ STORE_CACHE_BYTES_MIN: Final = 1 << 20  # a lower number was probably meant as m
 STORE_OPEN_FILES_MIN: Final = 20  # RocksDB's minimum
 HEARTBEATS_PER_ELECTION: Final = 5  # etcd's rule: an election timeout is at least this many heartbeats
 ELECTION_TIMEOUT_MS_MAX: Final = 50_000
+SLOW_REQUEST_SECONDS: Final = 0.3
+SLOW_APPLY_SECONDS: Final = 0.1
 
 
 @dataclass(frozen=True, slots=True)
@@ -148,6 +150,8 @@ class ServerConfig:
 
     # --- Monitoring and debugging
     measure_calls: bool = False  # --metrics=extensive
+    warning_unary_request_duration: float = SLOW_REQUEST_SECONDS
+    warning_apply_duration: float = SLOW_APPLY_SECONDS
     tracing: TracingSettings | None = None
     audit: AuditSettings | None = None  # None: the audit stream is off
     log_level: str = "info"
@@ -288,6 +292,9 @@ def _build(values: Values, notes: list[str]) -> ServerConfig:
         watch_progress_notify_interval=parsers.watch_progress_interval(values),
         # --- Monitoring and debugging
         measure_calls=values.text("metrics") == "extensive",
+        # As in etcd, 0 selects the default.
+        warning_unary_request_duration=values.seconds("warning-unary-request-duration") or SLOW_REQUEST_SECONDS,
+        warning_apply_duration=values.seconds("warning-apply-duration") or SLOW_APPLY_SECONDS,
         tracing=_tracing(values, name),
         audit=audit_settings(values),
         log_level=values.text("log-level"),

@@ -564,6 +564,8 @@ _LOGGING: Final = [
         "auto",
         "Format of the log; auto is console on a terminal and json elsewhere.",
     ),
+    Setting("warning-unary-request-duration", "duration", "300ms", "Log a request that takes longer than this."),
+    Setting("warning-apply-duration", "duration", "100ms", "Log if applying log entries takes longer than this."),
     Setting(
         "audit-log",
         "path",

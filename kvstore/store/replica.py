@@ -154,11 +154,11 @@ class Replica:
             token_sink=self.sinks.tokens,
         )
         self.receipts = applier.receipts
-        machine = Machine(applier, self.housekeeper, self.snapshots, self.now, runtime.cpu_clock)
+        self.machine = Machine(applier, self.housekeeper, self.snapshots, self.now, runtime.cpu_clock)
         self.node: Node = Node(
             node_config(self.member_id, config),
             self.log,
-            machine,
+            self.machine,
             transport,
             proposals=self.batcher,
             runtime=runtime,

@@ -11,6 +11,7 @@ too, but it has nothing to do with the log.
 """
 
 import asyncio
+import math
 import time
 from collections.abc import Awaitable, Callable
 from typing import Final, final
@@ -144,6 +145,8 @@ class Machine(StateMachine):
         self._applier = applier
         self._housekeeper = housekeeper
         self._snapshots = snapshots
+        self.slow_seconds = math.inf
+        self.on_slow: Callable[[list[Entry], float], None] = lambda entries, seconds: None  # it must not raise
 
     @property
     def applied_index(self) -> Index:
@@ -159,7 +162,10 @@ class Machine(StateMachine):
         except Exception as error:
             error.add_note(f"while applying log entry {self._applier.current_index}: see {RECOVERY_PAGE}")
             raise
-        APPLIES.observe(self._now() - began)
+        seconds = self._now() - began
+        APPLIES.observe(seconds)
+        if seconds > self.slow_seconds:
+            self.on_slow(entries, seconds)
         cpu_seconds = (self._cpu_clock() - cpu_before) / 1e9
         self._housekeeper.note_applied(entries, cpu_seconds)
         self._snapshots.discard_outdated_partial(self._applier.applied_index)

@@ -35,7 +35,7 @@ from kvstore.client.calls.in_flight import give_up_place
 from kvstore.client.calls.level_check import check_level, must_check_level
 from kvstore.client.calls.methods import Headers, Method, Q, R, trace_headers
 from kvstore.client.calls.retry_rules import is_refused_by_learner, rate_limit_delay
-from kvstore.client.calls.statuses import rpc_error, to_client_error
+from kvstore.client.calls.statuses import name_denied_keys, rpc_error, to_client_error
 from kvstore.client.errors import (
     CLIENT_CLOSED,
     ClientError,
@@ -132,6 +132,7 @@ class RetriedCall(Generic[Q, R]):
                 should_retry = await self._back_off(error, endpoint)
                 if should_retry:
                     continue
+                name_denied_keys(error, self._request)
                 # The call went to a learner only because the voters had failed, so their error is the cause.
                 cause = self._last_outage if is_refused_by_learner(error, self._pool) else None
                 raise self._error_to_raise(cause or error) from None

@@ -12,7 +12,7 @@ from http import HTTPStatus
 from typing import TYPE_CHECKING, Any, Final, cast
 
 from kvstore.client.errors import ClientError, NotConnected, Unavailable, from_status
-from kvstore.errors import REASON, Code, KvError
+from kvstore.errors import PERMISSION_DENIED, REASON, Code, KvError
 
 if TYPE_CHECKING:
     from grpc.aio import AioRpcError
@@ -45,6 +45,7 @@ _BROKEN_STREAM_PREFIXES: Final = (
 _HTTP_STATUS_PREFIX: Final = "Received http2 header with status: "  # followed by three digits, such as 502
 # In "...; last error: UNKNOWN: 10.0.0.1:2379: Connection refused", the cause is "Connection refused".
 _CONNECT_FAILURE: Final = re.compile(r"(?:last error: )(?:[A-Z_]+: )?(?:\S+: )?(?P<cause>.*)", re.DOTALL)
+_NAMED_KEYS_MAX: Final = 3
 _CLIENT_CLOSED_REQUEST: Final = 499  # an HTTP status that only proxies use
 # The statuses below 500 that are worth a retry, unlike 403 or 413. Traefik responds with 404 while it starts.
 _TEMPORARY_HTTP_STATUSES: Final = (HTTPStatus.NOT_FOUND, HTTPStatus.REQUEST_TIMEOUT, _CLIENT_CLOSED_REQUEST)
@@ -84,6 +85,18 @@ def to_client_error(error: "AioRpcError", url: str, *, mutation: bool, is_stream
     if is_interrupted or code is Code.CANCELLED:
         return Unavailable(f"the call to {url} was interrupted: {details}", outcome_unknown=mutation)
     return from_status(code, details, mutation=mutation, reason=reason)
+
+
+def name_denied_keys(error: ClientError, request: object) -> None:
+    """Add the request's keys to the text of a denial. The member does not say which of them it has refused."""
+    if not error.message.endswith(PERMISSION_DENIED.message) or not hasattr(request, "ListFields"):
+        return
+    from kvstore.common.accesses import named_accesses  # imported late, since it loads protobuf
+
+    keys = list(dict.fromkeys(map(str, named_accesses(request, kind=""))))
+    if keys:
+        named = ", ".join(keys[:_NAMED_KEYS_MAX]) + (", ..." if len(keys) > _NAMED_KEYS_MAX else "")
+        error.args = (f"{error.message} ({'keys' if len(keys) > 1 else 'key'}: {named})",)
 
 
 def has_no_route(error: "AioRpcError") -> bool:

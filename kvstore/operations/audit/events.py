@@ -13,12 +13,12 @@ from typing import TYPE_CHECKING, Any, Final, final
 import structlog
 
 from kvstore import errors
-from kvstore.audit_log.accesses import any_key, no_key
 from kvstore.audit_log.describe import Description
 from kvstore.audit_log.record import STREAM as CURRENT_AUDIT_LOG
 from kvstore.audit_log.record import log as member_log
 from kvstore.audit_log.record import record as write_to_both_logs
 from kvstore.audit_log.stream import timestamp
+from kvstore.common.accesses import any_key, no_key
 from kvstore.errors import Code, KvError
 from kvstore.operations.audit.event import Event
 from kvstore.operations.audit.lines import event_fields, outcome_fields, plain_put_line

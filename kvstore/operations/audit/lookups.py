@@ -1,14 +1,17 @@
-"""Looks up the names that an audit event needs, but that its request only implies: the user, and a task's queue.
+"""Looks up the names that a request has or implies: its user, its keys, and a task's queue.
 
 Refused and invalid requests are audited too, so each function returns "" for a name that it cannot find.
 """
 
+from collections.abc import Iterator
 from contextlib import suppress
 from typing import Any
 
 from google.protobuf.message import DecodeError
 
+from kvstore.common.accesses import Access, named_accesses
 from kvstore.errors import KvError
+from kvstore.operations.audit.policy import kind_of, request_type
 from kvstore.pb.rpc_pb2 import AuthenticateRequest
 from kvstore.queues.state.tasks.admission.ids import id_to_change
 from kvstore.queues.state.tasks.reads import queue_of
@@ -45,3 +48,10 @@ def queue_of_task(store: MvccStore, user: str, task_id: str, is_exact: bool) -> 
         with suppress(KvError):
             stored_id = id_to_change(rows, store.auth, user, task_id, must_be_unique=False)
     return queue_of(rows, stored_id) or ""
+
+
+def accesses_in(method: str, request: bytes) -> Iterator[Access]:
+    """Yield the accesses that an encoded request names. A malformed request has none."""
+    if message_type := request_type(method):
+        with suppress(DecodeError):
+            yield from named_accesses(message_type.FromString(request), kind_of(method))

@@ -3,6 +3,7 @@
 A response that does not depend on the keys has the revision 0 in its header.
 """
 
+import asyncio
 from collections.abc import AsyncIterator
 from contextlib import aclosing
 from io import BytesIO
@@ -17,6 +18,7 @@ from kvstore.operations.backup.complete.codec import Decoder
 from kvstore.operations.checks.comparison import NOBODY
 from kvstore.operations.checks.corruption import CorruptionMonitor
 from kvstore.operations.erasure.eraser import Eraser
+from kvstore.operations.load.top import Top
 from kvstore.operations.overview import Overview
 from kvstore.operations.recovery.backups import Backups
 from kvstore.operations.recovery.shipper import LogShipper
@@ -66,6 +68,7 @@ class PeersService(PeersServicer):
         backups: Backups,
         shipper: LogShipper,
         overview: Overview,
+        top: Top,
     ) -> None:
         self._replica = replica
         self._auth = auth
@@ -79,6 +82,7 @@ class PeersService(PeersServicer):
         self._backups = backups
         self._shipper = shipper
         self._overview = overview
+        self._top = top
 
     async def List(self, request: pb.ListPeersRequest, context: Any) -> pb.ListPeersResponse:
         """Query all members for their status."""
@@ -95,6 +99,11 @@ class PeersService(PeersServicer):
             peers=peers,
             voters_wanted=self._replica.cluster.voters_wanted(),
         )
+
+    async def Top(self, request: pb.TopRequest, context: Any) -> pb.TopResponse:
+        own_id = self._replica.member_id
+        members = await asyncio.gather(*[self._top.query(one, one.id == own_id) for one in self._peers.known()])
+        return pb.TopResponse(header=self._replica.header_message(revision=0), members=members)
 
     async def SetVoters(self, request: pb.SetVotersRequest, context: Any) -> pb.SetVotersResponse:
         await check_root(self._replica, self._auth, context)

@@ -152,6 +152,9 @@ class WatchedCall(Call):
     def cancelled(self) -> bool:
         return self._call.cancelled
 
+    def slow_down(self) -> None:
+        self._call.slow_down()
+
     def hang_up(self) -> None:
         self._call.hang_up()
 
@@ -173,7 +176,7 @@ class WatchedCall(Call):
 
     def leave_place(self) -> None:
         if self._place is not None:
-            self._place.leave()
+            self._place.leave(self)
             self._place = None
 
     def _notify(self, error: KvError | None) -> None:

@@ -33,6 +33,7 @@ from kvstore.errors import PERMISSION_DENIED, KvError
 from kvstore.rpc.server.base import (
     UNEXPECTED,
     Call,
+    Caller,
     CallHandler,
     Stream,
     StreamHandler,
@@ -41,7 +42,7 @@ from kvstore.rpc.server.base import (
 )
 from kvstore.rpc.server.counts import MethodCounts
 from kvstore.rpc.server.rate_limits import Sender
-from kvstore.rpc.server.rules import Rules
+from kvstore.rpc.server.rules import Rules, Sampler
 from kvstore.rpc.server.stream_lifetime import HandlerWithCleanup, RefusedHandler, send_heartbeats
 
 __all__ = ["CallAdmission", "Gate", "Rules", "StreamAdmission", "handle"]
@@ -70,6 +71,11 @@ class Gate:
         diversion = self.rules.diversion
         return None if diversion is None else diversion.refusal(self.method, caller, request)
 
+    def note_failure(self, caller: Caller, request: bytes, error: KvError | None) -> None:
+        """Report the error if it is a denial. Lock and Election keep only the text of that error."""
+        if error is not None and error.message == PERMISSION_DENIED.message:
+            self.rules.on_denied(self.method, caller, request)
+
     def in_turns(self, handler: CallHandler) -> CallHandler:
         """Return a handler that passes each call to `handler` at its turn."""
         if self._room is None:
@@ -84,6 +90,30 @@ class Gate:
 
 
 @final
+class _SampledCall(WatchedCall):
+    """Reports its request and its response to a sampler."""
+
+    def __init__(self, call: Call, method: str, sampler: Sampler) -> None:
+        super().__init__(call, answered=self._report)
+        self._method = method
+        self._sampler = sampler
+        self._began = Histogram.now()
+        self._response_bytes = 0
+        sampler(method, call, call.request, None, 0.0)
+
+    def reply(self, response: bytes) -> None:
+        self._response_bytes = len(response)
+        super().reply(response)
+
+    def reply_in_parts(self, parts: list[bytes]) -> None:
+        self._response_bytes = sum(map(len, parts))
+        super().reply_in_parts(parts)
+
+    def _report(self, _: KvError | None) -> None:
+        self._sampler(self._method, self, self.request, self._response_bytes, Histogram.now() - self._began)
+
+
+@final
 class CallAdmission:
     """Passes the unary calls of one method through the checks, and then to `handler`."""
 
@@ -93,12 +123,14 @@ class CallAdmission:
         self._counts = counts
 
     def deliver(self, calls: list[Call], is_inner: bool = False) -> None:
-        """Step 1: audit the calls and limit their rate.
+        """Step 1: sample and audit the calls, and limit their rate.
 
         `is_inner` marks calls that the member makes while it serves another call. They skip this step.
         """
         gate = self._gate
         self._counts.started += len(calls)
+        for sampler in () if is_inner else gate.rules.samplers:
+            calls = [_SampledCall(call, gate.method, sampler) for call in calls]
         if gate.audit is not None and not is_inner:
             calls = gate.audit.calls(calls)  # those that it admits, wrapped to record their outcomes
 

@@ -16,6 +16,7 @@ import grpc.aio
 import structlog
 from google.protobuf.message import DecodeError
 
+from kvstore.common.histogram import Histogram
 from kvstore.errors import MALFORMED, REQUEST_CANCELED, Code, KvError, unimplemented
 from kvstore.rpc.server.base import UNEXPECTED
 from kvstore.rpc.server.contexts import ContextCaller, abort, code_of
@@ -70,12 +71,13 @@ class GeneratedMethod:
             return await self._serve_unary(request, context)
 
     async def _serve_unary(self, request: bytes, context: Any) -> bytes:
+        began = Histogram.now()
         async with _CallOutcome(self._gate, self._counts, context) as outcome:
-            outcome.begin_audit(request)
+            outcome.begin(request)
             await self._admit(request, context)
             async with self._gate.turn(ContextCaller(context), context.time_remaining(), request):
                 message = await self._servicer_method(self._parse(request), context)
-            outcome.response = self._serialize(message)
+            outcome.response = outcome.sampled(self._serialize(message), Histogram.now() - began)
         return outcome.response
 
     async def _serve_stream(self, request: bytes | AsyncIterator[bytes], context: Any) -> AsyncIterator[bytes]:
@@ -89,7 +91,7 @@ class GeneratedMethod:
             parse = self._parse_each
 
         async with _CallOutcome(self._gate, self._counts, context) as outcome:
-            outcome.begin_audit(checked_request)
+            outcome.begin(checked_request)
             await self._admit(checked_request, context)
             outcome.audit_stream_start()
 
@@ -98,7 +100,7 @@ class GeneratedMethod:
                 async with aclosing(self._responses(parse(request), context)) as responses:
                     async for response in responses:
                         self._counts.sent_messages += 1
-                        yield self._serialize(response)
+                        yield outcome.sampled(self._serialize(response))
 
     def _responses(self, request: Any, context: Any) -> AsyncGenerator[Any, None]:
         """Call the servicer. The streams of some methods are ended early if this member becomes unfit to serve them."""
@@ -140,12 +142,22 @@ class _CallOutcome:
         self._gate = gate
         self._counts = counts
         self._context = context
+        self._caller = ContextCaller(context)
+        self._request = b""
         self._event: AuditEvent | None = None
 
-    def begin_audit(self, request: bytes) -> None:
+    def begin(self, request: bytes) -> None:
         """Raises KvError if the audit cannot record the call."""
+        self._request = request
+        for sampler in self._gate.rules.samplers:
+            sampler(self._gate.method, self._caller, request, None, 0.0)
         if self._gate.audit is not None:
-            self._event = self._gate.audit.begin(ContextCaller(self._context), request)
+            self._event = self._gate.audit.begin(self._caller, request)
+
+    def sampled(self, response: bytes, seconds: float = 0.0) -> bytes:
+        for sampler in self._gate.rules.samplers:
+            sampler(self._gate.method, self._caller, self._request, len(response), seconds)
+        return response
 
     def audit_stream_start(self) -> None:
         if self._event is not None:
@@ -177,6 +189,7 @@ class _CallOutcome:
 
     def _record(self, error: KvError | None) -> None:
         self._counts.ended(Code.OK if error is None else error.code)
+        self._gate.note_failure(self._caller, self._request, error)
         if self._event is not None:
             self._event.end(error, self.response)
 

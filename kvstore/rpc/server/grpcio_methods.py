@@ -113,10 +113,11 @@ class GrpcioCall(Call):
 class CallCollector:
     """A fast-path unary method. It batches the calls of one event loop iteration."""
 
-    __slots__ = ("_admission", "_calls", "_counts", "_loop", "_unread")
+    __slots__ = ("_admission", "_calls", "_counts", "_gate", "_loop", "_unread")
 
     def __init__(self, handler: CallHandler, gate: Gate, counts: MethodCounts, unread: UnreadResponses) -> None:
         self._unread = unread
+        self._gate = gate
         self._counts = counts
         self._admission = CallAdmission(gate, gate.in_turns(handler), counts)
         self._calls: list[Call] = []
@@ -132,7 +133,10 @@ class CallCollector:
         code = Code.CANCELLED  # the status for the metrics if the wait below is cancelled
         try:
             outcome = await future
-            code = outcome.code if isinstance(outcome, KvError) else Code.OK
+            code = Code.OK
+            if isinstance(outcome, KvError):
+                code = outcome.code
+                self._gate.note_failure(call, request, outcome)
         finally:
             call.end()
             self._counts.ended(code)

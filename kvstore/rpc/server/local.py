@@ -45,10 +45,11 @@ class LocalUnaryMethod(_Method):
     def __init__(self, handler: CallHandler, gate: Gate, counts: MethodCounts) -> None:
         self._admission = CallAdmission(gate, gate.in_turns(handler), counts)
         self._admission_of_parts = CallAdmission(gate, handler, counts)
+        self.gate = gate
         self.counts = counts
 
     def deliver(self, calls: list[Call]) -> None:
-        """Start the parts of a call that has had its turn. The caller records in `counts` how each of them ends."""
+        """Start the parts of a call that has had its turn. The caller tells `counts` and `gate` how each ends."""
         self._admission_of_parts.deliver(calls)
 
     async def call(self, request: bytes, origin: Origin) -> bytes:
@@ -61,6 +62,8 @@ class LocalUnaryMethod(_Method):
         finally:
             self.counts.ended(code)
         if isinstance(outcome, KvError):
+            if not origin.is_inner:
+                self.gate.note_failure(call, request, outcome)
             raise outcome.fresh()
         return outcome
 
@@ -85,7 +88,7 @@ class LocalStreamMethod(_Method):
         if refused is not None:
             self._counts.ended(refused.code)
             raise refused.fresh()
-        return LocalStream(origin, self._factory, self._counts, self._budget)
+        return LocalStream(origin, self._factory, self._gate, self._counts, self._budget)
 
 
 @final

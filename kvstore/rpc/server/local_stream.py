@@ -1,6 +1,6 @@
 """Connect a stream's handler, which works with callbacks, to a caller that works with async iterators.
 
-    async for response in LocalStream(origin, factory, counts, budget).run(requests): ...
+    async for response in LocalStream(origin, factory, gate, counts, budget).run(requests): ...
 
 A task passes each request to `handler.received`. The handler calls `send`, which queues responses for `run` to yield.
 """
@@ -16,6 +16,7 @@ from kvstore.common.memory_budget import Backlog, ResponseBudget
 from kvstore.errors import STREAM_DROPPED, Code, KvError
 from kvstore.rpc.server.base import UNEXPECTED, Stream, StreamHandlerFactory
 from kvstore.rpc.server.counts import MethodCounts
+from kvstore.rpc.server.gate import Gate
 from kvstore.rpc.server.origin import Origin, RpcFromOrigin
 
 log = structlog.get_logger(__name__)
@@ -26,9 +27,10 @@ class LocalStream(RpcFromOrigin, Stream):
     """An in-process bidirectional stream. The grpcio server uses it for its network streams too."""
 
     def __init__(
-        self, origin: Origin, factory: StreamHandlerFactory, counts: MethodCounts, budget: ResponseBudget
+        self, origin: Origin, factory: StreamHandlerFactory, gate: Gate, counts: MethodCounts, budget: ResponseBudget
     ) -> None:
         super().__init__(origin)
+        self._gate = gate
         self._counts = counts
         self._queue: deque[bytes] = deque()
         self._budget = budget
@@ -45,7 +47,10 @@ class LocalStream(RpcFromOrigin, Stream):
     def send(self, messages: list[bytes]) -> None:
         if not self._is_ended:
             self._queue.extend(messages)
-            self._backlog.add(sum(map(len, messages)))
+            size = sum(map(len, messages))
+            self._backlog.add(size)
+            for sampler in self._gate.rules.samplers:
+                sampler(self._gate.method, self, b"", size, 0.0)
             self._counts.sent_messages += len(messages)
             self._changed.set()
             self._budget.enforce_ceiling()
@@ -60,6 +65,7 @@ class LocalStream(RpcFromOrigin, Stream):
         if not self._is_ended:
             self._is_ended = True
             self._error = error
+            self._gate.note_failure(self, b"", error)
             self._changed.set()
 
     async def run(self, requests: AsyncIterator[bytes]) -> AsyncGenerator[bytes, None]:
@@ -107,6 +113,8 @@ class LocalStream(RpcFromOrigin, Stream):
                 if self._is_ended:
                     return
                 self._counts.received_messages += 1
+                for sampler in self._gate.rules.samplers:
+                    sampler(self._gate.method, self, request, None, 0.0)
                 self._call_handler(self._handler.received, [request])
             self._call_handler(self._handler.half_closed)
         except KvError as error:

@@ -85,6 +85,13 @@ class Audit(Protocol):
         """Let `factory` create the handler of a new stream, and record the stream's requests."""
 
 
+# Counts a caller's request to a method. It gets None and 0 when the request arrives, and later the size of a response
+# and the seconds that this has taken. For the responses of a bidirectional stream, the request is b"".
+Sampler = Callable[[str, Caller, bytes, int | None, float], None]
+
+# Takes note of a request to a method for which the caller lacks a permission. It must not raise.
+OnDenied = Callable[[str, Caller, bytes], None]
+
 # Returns whether the permissions that a method requires have been declared.
 IsDeclared = Callable[[str], bool]
 
@@ -116,6 +123,8 @@ class Rules:
         self.diversion: Diversion | None = None
         self.guard: Guard | None = None
         self.watched: TraceCalls | None = None  # tracing, unrelated to the Watch API; None while it is off
+        self.on_denied: OnDenied = lambda method, caller, request: None
 
-        # The limiter may be replaced at any time. It is None while no client has a rate limit.
-        self.limiter: RateLimiter | None = None
+        # These may change at any time.
+        self.limiter: RateLimiter | None = None  # None while no client has a rate limit
+        self.samplers: list[Sampler] = []  # empty while nobody measures the load

@@ -52,7 +52,7 @@ class ServerSession(Http2Session):
         self.outbox = self.connection.outbox
         self.shared = shared
         self._route = Route(shared.find_method, options.metadata_bytes_max)  # the latest request's method and headers
-        self._common_name: str | None = None  # from the client's certificate; read on first use
+        self.known_common_name: str | None = None  # from the client's certificate; read on first use
         self._is_shutting_down = False
 
         # The calls on this connection. Their HTTP/2 state is kept apart, in `connection.streams`.
@@ -253,9 +253,9 @@ class ServerSession(Http2Session):
 
     @property
     def common_name(self) -> str:
-        if self._common_name is None:
-            self._common_name = common_name(auth_context(self._transport))
-        return self._common_name
+        if self.known_common_name is None:
+            self.known_common_name = common_name(auth_context(self._transport))
+        return self.known_common_name
 
     def slow_down(self) -> None:
         """Read this connection slowly for a while, because its client floods the server."""

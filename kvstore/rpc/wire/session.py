@@ -88,7 +88,7 @@ class Http2Session(asyncio.Protocol):
         self._timeout_seconds = timeout_seconds
         self._loop = asyncio.get_running_loop()
         self._transport: asyncio.Transport | None = None
-        self._peer = ""
+        self.peer = "unknown"  # the address in gRPC's notation, such as "ipv4:127.0.0.1:5000"
         self.is_socket_full = False  # the transport's write buffer is full
         self.idle_since = 0.0  # the loop time at which data last arrived or a keepalive ping was sent
         self._keepalive_timer: asyncio.TimerHandle | None = None
@@ -98,6 +98,7 @@ class Http2Session(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)  # uvloop's transport is not a subclass
+        self.peer = _peer_of(transport.get_extra_info("peername"))
         self._transport.set_write_buffer_limits(high=WRITE_BUFFER_BYTES)
         self.idle_since = self._loop.time()
         self._keepalive_timer = self._loop.call_later(self._keepalive_seconds, self._on_keepalive_timer)
@@ -178,20 +179,6 @@ class Http2Session(asyncio.Protocol):
     def transport(self) -> asyncio.Transport | None:
         return self._transport
 
-    @property
-    def peer(self) -> str:
-        """The peer's address in gRPC's notation, such as "ipv4:127.0.0.1:5000"."""
-        if self._peer:
-            return self._peer
-        name = self._transport.get_extra_info("peername") if self._transport is not None else None
-        if not isinstance(name, tuple):
-            return "unknown" if name is None else "unix:"
-        host = name[0]
-        port = name[1]
-        # gRPC percent-encodes the brackets around an IPv6 address.
-        self._peer = f"ipv6:%5B{host}%5D:{port}" if ":" in host else f"ipv4:{host}:{port}"
-        return self._peer
-
     # Internals
 
     def _mark_closed(self, reason: str) -> None:
@@ -222,3 +209,12 @@ class Http2Session(asyncio.Protocol):
             self.idle_since = self._loop.time()  # the timeout counts from the ping
             self.schedule_flush()
         self._keepalive_timer = self._loop.call_later(delay, self._on_keepalive_timer)
+
+
+def _peer_of(name: object) -> str:
+    if not isinstance(name, tuple):
+        return "unknown" if name is None else "unix:"
+    host = name[0]
+    port = name[1]
+    # gRPC percent-encodes the brackets around an IPv6 address.
+    return f"ipv6:%5B{host}%5D:{port}" if ":" in host else f"ipv4:{host}:{port}"

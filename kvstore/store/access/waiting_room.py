@@ -18,5 +18,6 @@ def make_waiting_room(replica: Replica, auth: Auth, runtime: Runtime) -> Waiting
         request_timeout=replica.config.request_timeout,
         user_of=partial(user_of, auth),
         is_cut_off=lambda: not replica.leader_id or not replica.node.fitness.makes_progress,
+        slow_seconds=replica.config.warning_unary_request_duration,
     )
     return WaitingRoom(host)

@@ -67,6 +67,7 @@ LOOK: Final = "Look"  # a member's status, for `kvctl peers`
 GOSSIP: Final = "Gossip"
 CLOCK: Final = "Clock"
 ERASED: Final = "Erased"  # a member's progress in erasing history
+TOP: Final = "Top"  # a member's load, for `kvctl top`
 # Every member serves these RPCs. Only the leader serves the others.
 ANSWERED_BY_ALL: Final = (
     MEMBERS,
@@ -79,6 +80,7 @@ ANSWERED_BY_ALL: Final = (
     GOSSIP,
     CLOCK,
     ERASED,
+    TOP,
     OPEN_STATE,
     READ_STATE,
     REPAIR,

@@ -102,7 +102,7 @@ class KeysService:
         """Propose the calls, each wrapped in the KeysOp field with this tag. Read-only txns are served here."""
         read_only_txns = self._writes.check_and_propose(Op.KEYS, calls, field_tag)
         for call, txn in read_only_txns:
-            self._background.start(self._read(call, partial(_read_txn, txn)))
+            self._background.start(self._read("Txn", call, partial(_read_txn, txn)))
 
     # Reads
 
@@ -127,22 +127,22 @@ class KeysService:
 
     def _find_ttl(self, calls: list[Call]) -> None:
         for call, request in parsed(calls, FindTtlRequest.FromString, _check_key):
-            self._background.start(self._read(call, partial(_read_first_with_ttl, request)))
+            self._background.start(self._read("FindTtl", call, partial(_read_first_with_ttl, request)))
 
     def _sizes(self, calls: list[Call]) -> None:
         for call, request in parsed(calls, SizesRequest.FromString, _check_sizes):
-            self._background.start(self._read(call, partial(_read_sizes, request)))
+            self._background.start(self._read("Sizes", call, partial(_read_sizes, request)))
 
     def _topics(self, calls: list[Call]) -> None:
         for call, request in parsed(calls, TopicsRequest.FromString):
-            self._background.start(self._read(call, partial(_list_topics, request)))
+            self._background.start(self._read("Topics", call, partial(_list_topics, request)))
 
-    async def _read(self, call: Call, read: LongRead) -> None:
+    async def _read(self, name: str, call: Call, read: LongRead) -> None:
         """Serve a linearizable read that may take long."""
         replica = self._replica
         with fail_on_error(call, "could not read keys"):
             await replica.linearizable()
-            async with long_read_turn(self._waiting_room, call):
+            async with long_read_turn(self._waiting_room, f"/kvstore.v1.Keys/{name}", call):
                 await asyncio.sleep(0)  # yield, so that many short reads cannot all run in one turn of the loop
                 with replica.store.view() as view, Meter(replica.store.responses) as meter:
                     body = await read(view, self._auth.identify(call), meter)

@@ -13,8 +13,8 @@ from kvstore.errors import AUTH_OLD_REVISION, Code, KvError
 from kvstore.pb.keys_pb2 import PutFailure, PutManyRequest, PutManyResponse
 from kvstore.pb.rpc_pb2 import PutResponse
 from kvstore.rpc.server.base import Call
-from kvstore.rpc.server.counts import MethodCounts
 from kvstore.rpc.server.interface import RpcServer
+from kvstore.rpc.server.local import LocalUnaryMethod
 from kvstore.rpc.server.waiting.window import Place
 from kvstore.store.replica import Replica
 from kvstore.store.services.calls import parsed
@@ -56,7 +56,7 @@ class PutManyService:
             keys = request.keys[:]
             values = request.values[:]
             idempotency_keys = request.idempotency_keys[:]
-            batch = _Batch(self._replica, call, len(keys), method.counts)
+            batch = _Batch(self._replica, call, len(keys), method)
             for position, key in enumerate(keys):
                 put = field(_KEY_TAG, key)
                 # Omit an empty value, as protobuf does. A retry through KV.Put must have the same bytes.
@@ -71,10 +71,11 @@ class PutManyService:
 class _Batch:
     """Collects the outcomes of one call's puts, and responds when it has all of them."""
 
-    def __init__(self, replica: Replica, call: Call, count: int, counts: MethodCounts) -> None:
+    def __init__(self, replica: Replica, call: Call, count: int, method: LocalUnaryMethod) -> None:
         self.call = call
+        self.gate = method.gate
         self._replica = replica
-        self._counts = counts  # the metrics of KV.Put
+        self._counts = method.counts  # the metrics of KV.Put
         self._revisions = [0] * count
         self._failures: list[PutFailure] = []
         self._pending_puts = count
@@ -155,6 +156,7 @@ class _Put:
         self.reply(b"".join(parts))
 
     def fail(self, error: KvError) -> None:
+        self._batch.gate.note_failure(self, self.request, error)
         self._end(revision=0, error=error)
 
     def _end(self, revision: int, error: KvError | None) -> None:

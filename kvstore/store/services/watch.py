@@ -8,25 +8,31 @@ the hub, which needs it for progress notifications.
 import asyncio
 import sys
 from collections.abc import Callable
-from typing import Final, final
+from functools import partial
+from typing import Final, TypeAlias, final
 
 import structlog
 from google.protobuf.message import DecodeError
 
 from kvstore.common.failpoints import fail_async
-from kvstore.errors import TOO_MANY_REQUESTS, Code, KvError
+from kvstore.errors import PERMISSION_DENIED, TOO_MANY_REQUESTS, Code, KvError
 from kvstore.pb.rpc_pb2 import WatchCreateRequest, WatchRequest
 from kvstore.rpc.server.base import Stream
 from kvstore.rpc.server.interface import RpcServer
+from kvstore.rpc.server.rules import OnDenied
 from kvstore.store.access import HELD_BYTES_MAX, LOGGED_OUT, Auth, Login
 from kvstore.store.access.user_quotas import UserQuotas
 from kvstore.store.periodic import seconds_to_beat
 from kvstore.store.replica import Replica
 from kvstore.store.services.permissions import check
 from kvstore.store.state.mvcc.watch import WatchStream
+from kvstore.store.state.mvcc.watch.watcher import Watcher
 
 log = structlog.get_logger(__name__)
 
+OpenWatch: TypeAlias = tuple[str, Stream, Watcher]  # the text is the name of its user
+
+WATCH: Final = "/etcdserverpb.Watch/Watch"
 MALFORMED_MESSAGE: Final = KvError(Code.INTERNAL, "grpc: failed to unmarshal the received message: malformed message")
 TICK_SECONDS_MAX: Final = 1.0
 TICKS_PER_PROGRESS_INTERVAL: Final = 4  # so that a progress notification is at most a quarter of its interval late
@@ -49,12 +55,14 @@ class WatchService:
         auth.on_change.append(self._recheck_permissions)
 
     def register(self, rpc: RpcServer) -> None:
-        rpc.add_stream("/etcdserverpb.Watch/Watch", self.open)
+        rpc.add_stream(WATCH, partial(self._open, rpc.on_denied))
 
-    def open(self, stream: Stream) -> "WatchHandler":
-        handler = WatchHandler(
-            stream, self._hub.open_stream(stream), self._closed, self._replica, self._auth, self._user_quotas
-        )
+    def open_watches(self) -> list[OpenWatch]:
+        return [(one.user, one.stream, watcher) for one in self._handlers for watcher in one.watchers.values()]
+
+    def _open(self, on_denied: OnDenied, stream: Stream) -> "WatchHandler":
+        watches = self._hub.open_stream(stream)
+        handler = WatchHandler(stream, watches, self._closed, on_denied, self._replica, self._auth, self._user_quotas)
         self._handlers[handler] = None
         return handler
 
@@ -97,11 +105,15 @@ class WatchHandler:
         stream: Stream,
         watches: WatchStream,
         on_closed: "Callable[[WatchHandler], None]",
+        on_denied: OnDenied,
         replica: Replica,
         auth: Auth,
         user_quotas: UserQuotas,
     ) -> None:
         self.stream = stream
+        self.user = ""  # the user of the watches; without authentication, there is none
+        self.watchers = watches.watchers
+        self._on_denied = on_denied
         self._replica = replica
         self._auth = auth
         self._user_quotas = user_quotas
@@ -166,15 +178,16 @@ class WatchHandler:
 
         From then on, the quota counts the watches of this stream, until `closed`.
         """
-        user = ""  # without authentication, there is no user
         try:
             if self._auth.is_on:
                 who = self._auth.identify(self.stream)  # each new watch needs a token that is still valid
                 # An empty key stands for the lowest key, which is a zero byte.
                 check(self._auth.table.refuse_read(who, request.key or b"\0", request.range_end))
-                user = self._login.identity().user  # binds the login, by which running watches are checked later
-            self._user_quotas.admit_watch(user, self.stream, self._watches.watchers)
+                self.user = self._login.identity().user  # binds the login, by which running watches are checked later
+            self._user_quotas.admit_watch(self.user if self._auth.is_on else "", self.stream, self._watches.watchers)
         except KvError as error:
+            if error == PERMISSION_DENIED:
+                self._on_denied(WATCH, self.stream, WatchRequest(create_request=request).SerializeToString())
             return _cancel_reason(error)
         return ""
 

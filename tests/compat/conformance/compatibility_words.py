@@ -103,7 +103,6 @@ UNSERVED_SETTINGS = {
     ".*log-.*|logger": "Logs go to stderr. Use the process supervisor to redirect or rotate them.",
     "grpc-keepalive-.*|.*downgrade-check-time": "kvstore always uses etcd's default.",
     "raft-.*-timeout": "A peer that does not answer pings is disconnected after 4 s.",
-    ".*warning-.*": "Slow requests are counted, not logged: see `etcd_server_slow_apply_total` and the histograms.",
     ".*compaction-(batch-limit|sleep-interval)": "Compaction yields to requests automatically.",
     ".*-lease-checkpoint-persist|LeaseCheckpointPersist": "Lease checkpoints are always persistent.",
     ".*stop-grpc-service-on-defrag|StopGRPCServiceOnDefrag": "Defragmentation blocks no request.",

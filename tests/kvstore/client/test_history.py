@@ -64,6 +64,7 @@ async def breaking(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIter
                 member.server.backups,
                 member.server.shipper,
                 member.server.overview,
+                top=None,
             ),
             server,
         )

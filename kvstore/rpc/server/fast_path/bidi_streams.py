@@ -36,10 +36,10 @@ class FastPathStream(FastPathRpc):
         "_counts",
         "_deadline_bucket",
         "_deframer",
+        "_gate",
         "_handler",
         "_has_sent_headers",
         "_is_finished",
-        "_rules",
         "_stream_id",
     )
 
@@ -52,13 +52,14 @@ class FastPathStream(FastPathRpc):
         self._has_sent_headers = False
         self._is_finished = False  # the status has been sent, or the client has cancelled the call
         self._deadline_bucket = NO_BUCKET  # the handle with which the deadline is removed
-        self._rules = method.rules
+        self._gate = method.gate
 
         self._counts.started += 1
         if head.timeout != NO_TIMEOUT:
             self._deadline_bucket = session.shared.deadlines.add(self, head.deadline(session.shared.loop))
-        if self._rules.limiter is not None:
-            self._rules.limiter.received(self, 1)  # opening a stream counts as a message against the rate limit
+        limiter = self._gate.rules.limiter
+        if limiter is not None:
+            limiter.received(self, 1)  # opening a stream counts as a message against the rate limit
         self._handler = method.factory(self)  # last, because the handler may use the stream at once
 
     # Events from the session (the `ServerStream` interface)
@@ -79,9 +80,12 @@ class FastPathStream(FastPathRpc):
 
             if messages:
                 self._counts.received_messages += len(messages)
-                limiter = self._rules.limiter
-                if limiter is not None:
-                    limiter.received(self, len(messages))
+                rules = self._gate.rules
+                for sampler in rules.samplers:
+                    for message in messages:
+                        sampler(self._gate.method, self, message, None, 0.0)
+                if rules.limiter is not None:
+                    rules.limiter.received(self, len(messages))
                 self._handler.received(messages)
 
             if is_last and not self._is_finished:
@@ -149,6 +153,8 @@ class FastPathStream(FastPathRpc):
             return
 
         self._counts.sent_messages += len(messages)
+        for sampler in self._gate.rules.samplers:
+            sampler(self._gate.method, self, b"", sum(map(len, messages)), 0.0)
         outbox = session.outbox
         stream_id = self._stream_id
         if not self._has_sent_headers:
@@ -203,6 +209,7 @@ class FastPathStream(FastPathRpc):
 
         self._is_finished = True
         self._counts.ended(error.code if error is not None else Code.OK)
+        self._gate.note_failure(self, b"", error)
         status: metadata.Headers = OK
         if error is not None:
             status = [*metadata.status_headers(error), metadata.reason_header(error)]
@@ -221,13 +228,12 @@ class StreamMethod(Method):
         self.bytes_max = bytes_max
         self.counts = counts
         self.factory = StreamAdmission(gate, factory).open
-        self.rules = gate.rules  # the server's admission rules, which include its rate limiter
-        self._gate = gate
+        self.gate = gate
 
     def open(self, session: ServerSession, stream_id: int, request: RequestHead) -> ServerStream | None:
         """Return the stream of a new call, or send the refusal and return None."""
         session.calls_begun.streaming += 1
-        refused = self._gate.refusal()
+        refused = self.gate.refusal()
         if refused is not None:
             self.counts.started += 1
             self.counts.ended(refused.code)

@@ -47,6 +47,7 @@ class UnaryCall(FastPathRpc):
 
     __slots__ = (
         "_cancelled",
+        "_connection",
         "_deadline_bucket",
         "_deframer",
         "_has_message",
@@ -60,6 +61,7 @@ class UnaryCall(FastPathRpc):
 
     def __init__(self, method: "UnaryMethod", session: ServerSession, stream_id: int, head: RequestHead) -> None:
         self._method = method
+        self._connection = session  # so that a call which has ended can still be logged with its caller
         self._session = session  # None once the call is answered or cancelled
         self._stream_id = stream_id
         self._head = head
@@ -150,6 +152,16 @@ class UnaryCall(FastPathRpc):
     # Called by the service
 
     @property
+    def peer(self) -> str:
+        return self._connection.peer
+
+    @property
+    def common_name(self) -> str:
+        if self._session is None:  # the certificate of a closed connection cannot be read
+            return self._connection.known_common_name or ""
+        return self._session.common_name
+
+    @property
     def time_remaining(self) -> float | None:
         if self._session is None:
             return 0.0
@@ -167,7 +179,7 @@ class UnaryCall(FastPathRpc):
 
     def leave_place(self) -> None:
         if self._place is not None:
-            self._place.leave()
+            self._place.leave(self)
             self._place = None
 
     def reply(self, response: bytes) -> None:
@@ -201,6 +213,7 @@ class UnaryCall(FastPathRpc):
     def fail(self, error: KvError) -> None:
         """Respond with an error status."""
         self.leave_place()
+        self._method.gate.note_failure(self, self.request, error)
         self._send_error(error)
 
     def _send_error(self, error: KvError) -> None:
@@ -234,6 +247,7 @@ class UnaryMethod(Method):
     def __init__(self, shared: ServerState, handler: CallHandler, gate: Gate, counts: MethodCounts) -> None:
         self.bytes_max = shared.options.receive_bytes_max
         self.counts = counts
+        self.gate = gate
         counts.derive_successes(self._count_in_progress)
         self._shared = shared
         self._admission = CallAdmission(gate, gate.in_turns(handler), counts)

@@ -29,6 +29,7 @@ import math
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from typing import Final, NamedTuple, final
 
 import structlog
@@ -70,6 +71,7 @@ class Host:
     request_timeout: float
     user_of: Callable[[Sender], str]  # "" for a caller without a user
     is_cut_off: Callable[[], bool]  # whether the calls in progress wait for a leader
+    slow_seconds: float = math.inf  # a call that waits or works for longer is reported
 
 
 class Source(NamedTuple):
@@ -89,6 +91,8 @@ class WaitingRoom:
         self._groups = [self._writes]
         # By method: returns a suffix for the name of the lane of a call that must not wait behind the others, or "".
         self.side_lane_of: dict[str, Callable[[Call], str]] = {}
+        # Gets the method, a slow call, its seconds, and whether it has spent them waiting. It must not raise.
+        self.on_slow: Callable[[str, Call, float, bool], None] = lambda method, call, seconds, has_waited: None
         self.refused: Counter[str] = Counter()  # calls by user
         self._used_bytes = 0
         self._call_bytes_min = host.bytes_max // CALLS_MAX  # this makes one limit of the bytes and the number
@@ -104,8 +108,16 @@ class WaitingRoom:
                 group = LaneGroup(self)
                 self._groups.append(group)
             window = Window(self.host.clocks, calls_max)
+            window.slow_seconds = self.host.slow_seconds
+            window.on_slow = partial(self.note_time, name)
             self.lanes[name] = group.lanes[name] = Lane(self, group, name, handler, window)
         return self.lanes[name]
+
+    def note_time(self, lane: str, call: Call, seconds: float, *, has_waited: bool = False) -> None:
+        """Report the call if it was slow."""
+        if seconds > self.host.slow_seconds:
+            method, _, _ = lane.partition(",")  # a side lane's name has a suffix
+            self.on_slow(method, call, seconds, has_waited)
 
     @property
     def overloaded_by(self) -> Source | None:
@@ -280,6 +292,9 @@ class Lane:
         return waiter
 
     def start_turns(self, waiters: list[Waiter], now: float) -> None:
+        for waiter in waiters:
+            if now - waiter.since > self._host.slow_seconds:
+                self._room.note_time(self._name, waiter.call, now - waiter.since, has_waited=True)
         self._following_weight = FOLLOWING_SHARE * waiters[-1].weight
         self._start([waiter.call for waiter in waiters], sum(waiter.weight for waiter in waiters), now)
 

@@ -64,7 +64,7 @@ class Ticket(Call):
 
     def leave_place(self) -> None:
         if self._place is not None:
-            self._place.leave()
+            self._place.leave(self)
             self._place = None
 
     def reply(self, response: bytes) -> None:

@@ -7,7 +7,7 @@ was finished meanwhile (Little's law).
 
 import math
 from collections.abc import Callable
-from typing import Final, NamedTuple, final
+from typing import Any, Final, NamedTuple, final
 
 # A call is late if it exceeds both of these. So waiting for a slow disk or a distant peer does not make it late.
 PROMPT_SECONDS: Final = 0.25
@@ -47,6 +47,9 @@ class Window:
         self.size: float = UNMEASURED if calls_max is None else calls_max * CALL_WEIGHT
         self.used = 0
         self.on_leave: Callable[[], None] | None = None
+        self.slow_seconds = math.inf
+        # Gets the last call of a batch that has taken longer than that, and the batch's seconds.
+        self.on_slow: Callable[[Any, float], None] = lambda call, seconds: None
 
     def free(self, now: float) -> float:
         """Return the weight that may enter."""
@@ -71,13 +74,15 @@ class Window:
         self.used += calls * call_weight
         return place
 
-    def measure(self, place: "Place") -> None:
+    def measure(self, place: "Place", last_call: object) -> None:
         """Resize the window by the time that a finished batch has taken."""
         del self._places[place]
         now = self._clocks.now()
         self._batch_seconds = now - place.since
         if self._is_fixed:
             return
+        if self._batch_seconds > self.slow_seconds and last_call is not None:
+            self.on_slow(last_call, self._batch_seconds)
         cpu_seconds = (self._clocks.computed() - place.computed_before) / _NS_PER_SECOND
         lateness = min(self._batch_seconds / PROMPT_SECONDS, cpu_seconds / PROMPT_CPU_SECONDS)
         finished = self._entered - self.used - place.finished_before
@@ -119,13 +124,13 @@ class Place:
         self.computed_before = computed_before
         self.finished_before = finished_before
 
-    def leave(self) -> None:
+    def leave(self, call: object = None) -> None:
         if not self.calls:  # the place has been reclaimed
             return
         window = self._window
         window.used -= self._call_weight
         self.calls -= 1
         if not self.calls:
-            window.measure(self)
+            window.measure(self, call)
         if window.on_leave is not None:
             window.on_leave()

@@ -5,6 +5,8 @@ other responses leave no memory for its own, the read waits and starts again.
 """
 
 import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from typing import Final, final
 
 from kvstore.common.histogram import Histogram
@@ -13,7 +15,6 @@ from kvstore.errors import RESPONSE_MEMORY_FULL, KvError
 from kvstore.pb.rpc_pb2 import RangeRequest
 from kvstore.rpc.server.base import Call
 from kvstore.rpc.server.waiting.room import WaitingRoom
-from kvstore.rpc.server.waiting.tickets import Ticket
 from kvstore.store.access import Auth
 from kvstore.store.background import Background
 from kvstore.store.replica import Replica
@@ -29,10 +30,16 @@ MEMORY_WAIT_SECONDS: Final = 2 * STALE_SECONDS
 MEMORY_POLL_SECONDS: Final = 0.1
 
 
-def long_read_turn(waiting_room: WaitingRoom, call: Call) -> Ticket:
+@asynccontextmanager
+async def long_read_turn(waiting_room: WaitingRoom, method: str, call: Call) -> AsyncIterator[None]:
     """Move a call to the lane of long reads. They run in slices, so the short calls of their methods need not wait."""
     call.leave_place()
-    return waiting_room.lane("long reads", calls_max=LONG_READS_MAX).turn(call, call.time_remaining)
+    began = waiting_room.host.clocks.now()
+    try:
+        async with waiting_room.lane("long reads", calls_max=LONG_READS_MAX).turn(call, call.time_remaining):
+            yield
+    finally:
+        waiting_room.note_time(method, call, waiting_room.host.clocks.now() - began)
 
 
 @final
@@ -74,7 +81,8 @@ class LongReads:
 
     async def _try_read_from_view(self, call: Call, request: Query) -> bool:
         """Serve the read from a view. Returns False if other responses leave no memory for it. Raises KvError."""
-        async with long_read_turn(self._waiting_room, call):
+        method = "/etcdserverpb.KV/Range" if isinstance(request, RangeRequest) else "/etcdserverpb.KV/Txn"
+        async with long_read_turn(self._waiting_room, method, call):
             await asyncio.sleep(0)  # yield, so that many short reads cannot all run in one turn of the loop
             meter = Meter(self._replica.store.responses, is_cancelled=lambda: call.cancelled)
             try:

@@ -109,7 +109,10 @@ class FakeServer:
         quota_backend_bytes: int = 0,
         max_delete_keys: int = 0,
     ) -> None:
+        self.machine = SimpleNamespace()
         self.config: Any = SimpleNamespace(
+            warning_unary_request_duration=3600,
+            warning_apply_duration=3600,
             auth=auth,
             max_txn_ops=128,
             max_delete_keys=max_delete_keys,
@@ -161,7 +164,9 @@ class FakeServer:
             origin=1,
             members=lambda: [Member(id=self.member_id, peer_urls=("http://p:1",), name="m1", client_urls=(self.url,))],
         )
-        self.peers: Any = SimpleNamespace(listed=self.cluster.members, table=list, name_of=str, is_connected=bool)
+        self.peers: Any = SimpleNamespace(
+            listed=self.cluster.members, table=list, known=list, name_of=str, is_connected=bool
+        )
         self.versions = ClusterVersions(self, self.leader_calls, self.peers)
         self.published = asyncio.Event()
         self.published.set()

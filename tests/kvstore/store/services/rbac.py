@@ -520,6 +520,7 @@ def admin_cases() -> list[Case]:
             _unary(PEERS, "RaiseFeatureLevel", peer_pb2.RaiseFeatureLevelRequest()),
         ),
         Case("/kvstore.v1.Peers/Backup", "", ROOT, _first(PEERS, "Backup", peer_pb2.BackupRequest())),
+        Case("/kvstore.v1.Peers/Top", "", ROOT, _unary(PEERS, "Top", peer_pb2.TopRequest())),
         Case("/kvstore.v1.Peers/Check", "", ROOT, _unary(PEERS, "Check", peer_pb2.CheckRequest())),
         Case("/kvstore.v1.Peers/Repair", "nobody", ROOT, _unary(PEERS, "Repair", peer_pb2.RepairRequest(member=1))),
         case("Cluster", CLUSTER, "MemberAdd", pb.MemberAddRequest(peerURLs=["http://p:1"])),

@@ -1,4 +1,4 @@
-"""Which keys a request reads or writes, so that the audit rules can select requests by prefix.
+"""Which keys a request reads or writes, for the audit rules, `kvctl top`, the log, and the text of a denial.
 
     PutRequest(key=b"a", prev_kv=True)   a write and a read of the key a
     LockRequest(name=b"job")             a write of all keys under job/
@@ -23,6 +23,7 @@ These writes return data, so they also match the rules for reads. Their events k
 
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
+from itertools import islice
 from typing import Any, Final, NamedTuple
 
 from kvstore.common.key_ranges import range_bounds
@@ -33,6 +34,7 @@ from kvstore.pb.tasks_pb2 import Subscription
 
 # Only this many nested messages of one request are described, because more would block the event loop.
 MESSAGES_MAX: Final = 1000
+SHOWN_BYTES_MAX: Final = 200  # of a key
 
 _READING_MESSAGES: Final = ("Compare", "RangeRequest", "TimeToLiveRequest")
 # The field `name` of these requests is the name of a subscription.
@@ -54,6 +56,39 @@ class Access(NamedTuple):
     kind: str  # as in the audit rules, such as "read" or "write"
     low: bytes
     high: bytes | None
+
+    def __str__(self) -> str:
+        """Return `a` for a key, `a/*` for a prefix, or `[a, c)`, in printable characters."""
+        if self.high == self.low + b"\0":
+            return _shown(self.low)
+        if self.high is None:
+            return "*" if self.low <= b"\0" else f"[{_shown(self.low)}, ...)"
+        if self.low and self.low[:-1] == self.high[:-1] and self.low[-1] + 1 == self.high[-1]:
+            return _shown(self.low) + "*"
+        return f"[{_shown(self.low)}, {_shown(self.high)})"
+
+
+def _shown(key: bytes) -> str:
+    text = key[:SHOWN_BYTES_MAX].decode(errors="backslashreplace")
+    if not text.isprintable():
+        text = "".join(char if char.isprintable() else repr(char)[1:-1] for char in text)
+    return text + "..." if len(key) > SHOWN_BYTES_MAX else text
+
+
+def named_accesses(request: Any, kind: str) -> Iterator[Access]:
+    """Yield the accesses that follow from a request alone, so they reveal nothing that is stored."""
+    for message in islice(_messages_in(request), MESSAGES_MAX):
+        for access in accesses_of(message, kind, subscriptions={}):
+            if access.low or access.high is not None:  # `any_key` stands for keys that the request does not name
+                yield access
+
+
+def _messages_in(message: Any) -> Iterator[Any]:
+    yield message
+    for field, value in message.ListFields():
+        if field.message_type is not None and not field.message_type.GetOptions().map_entry:
+            for nested in [value] if hasattr(value, "ListFields") else value:
+                yield from _messages_in(nested)
 
 
 def no_key(kind: str) -> Access:

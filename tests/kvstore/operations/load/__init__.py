@@ -1,0 +1,1 @@
+"""Tests `kvctl top`, and the log of slow and denied requests."""

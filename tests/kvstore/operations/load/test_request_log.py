@@ -1,0 +1,185 @@
+"""Tests the log of slow and denied requests, and the keys that the client adds to a denial."""
+
+import asyncio
+import pickle
+from collections.abc import AsyncIterator, Iterator
+from pathlib import Path
+from typing import Any
+from unittest.mock import Mock
+
+import pytest
+from structlog.testing import capture_logs
+
+from kvstore.auth.settings import AuthSettings
+from kvstore.client import Client, txn
+from kvstore.client.errors import ClientError, PermissionDenied
+from kvstore.common.accesses import Access
+from kvstore.kvctl.failures import explain
+from kvstore.operations.load.request_log import LINES_MAX, PERIOD_SECONDS, USER_LINES_MAX, RequestLog
+from kvstore.rpc.server.origin import LocalCall, Origin
+from kvstore.settings.config import resolve
+from tests.kvstore.store.live import Live, drop_entries
+from tests.support.waiting import until
+
+Logs = list[dict[str, Any]]
+ALWAYS = 1e-9
+DENIED = "etcdserver: permission denied"
+SECRET = "the secret value"
+
+
+@pytest.fixture
+def logs() -> Iterator[Logs]:
+    with capture_logs() as logs:
+        yield logs
+    assert SECRET not in str(logs)
+    assert "could not describe" not in str(logs)
+
+
+def lines(logs: Logs, message: str, *fields: str) -> list[tuple[Any, ...]]:
+    return [tuple(line.get(field) for field in fields) for line in logs if line["event"] == message]
+
+
+@pytest.fixture
+def unlimited(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("kvstore.operations.load.request_log.PERIOD_SECONDS", 0)
+
+
+@pytest.fixture
+async def ann(tmp_path: Path, logs: Logs, unlimited: None) -> AsyncIterator[Client]:
+    """A user who may write ann/ and read shared/, at a member for which everything is slow."""
+    slow = {"warning_unary_request_duration": ALWAYS, "warning_apply_duration": ALWAYS}
+    async with Live(tmp_path, 1, auth=AuthSettings(bcrypt_cost=4), **slow) as live:
+        url = live.running[0].url
+        async with Client(url) as root:
+            await root.auth.role_add("ann")
+            await root.auth.role_grant_permission("ann", "readwrite", "ann/", prefix=True)
+            await root.auth.role_grant_permission("ann", "read", "shared/", prefix=True)
+            for name in ("root", "ann"):
+                await root.auth.user_add(name, SECRET)
+                await root.auth.user_grant_role(name, name)
+            await root.auth.enable()
+        async with Client(url, user="ann", password=SECRET) as ann:
+            yield ann
+
+
+async def test_slow_requests_are_logged_with_their_callers_and_keys(ann: Client, logs: Logs) -> None:
+    await ann.put("ann/a", SECRET * 100)
+    await ann.txn(then=[txn.get("ann/b")])  # a long read
+
+    slow = lines(logs, "slow request", "method", "user", "key")
+    assert ("etcdserverpb.Auth/Authenticate", "", "") in slow
+    assert ("etcdserverpb.KV/Put", "ann", "ann/a") in slow
+    await until(lambda: lines(logs, "slow request", "key").count(("ann/b",)) == 2, "before and in the long reads' lane")
+    for key, address, size, took in lines(logs, "slow request", "key", "address", "size", "took"):
+        assert address.startswith("127.0.0.1:")
+        assert (size > 1600) == (key == "ann/a")
+        assert took >= 0
+    assert ("put", "ann", "ann/a") in lines(logs, "slow apply", "op", "user", "key")
+
+
+async def test_slow_request_keeps_its_address_after_its_client_has_gone(tmp_path: Path, logs: Logs, unlimited) -> None:
+    async with Live(tmp_path, 3, warning_unary_request_duration=ALWAYS) as live:
+        leader = await live.leader(healthy=False)
+        async with Client(leader.url) as client:
+            await client.put("first", "")
+            restore = drop_entries(leader)
+            putting = asyncio.create_task(client.put("stuck", SECRET))
+            await until(lambda: leader.server.waiting_room.lanes["/etcdserverpb.KV/Put"].window.used, "the put works")
+            putting.cancel()
+        await until(lambda: not leader._rpc._shared.sessions, "the connection is closed")
+        restore()
+        await until(lambda: ("stuck",) in lines(logs, "slow request", "key"), "the put is logged")
+    assert dict(lines(logs, "slow request", "key", "address"))["stuck"].startswith("127.0.0.1:")
+
+
+async def test_wait_for_a_turn_is_logged(tmp_path: Path, logs: Logs, unlimited) -> None:
+    async with Live(tmp_path, 1, warning_unary_request_duration=ALWAYS) as live, Client(live.running[0].url) as client:
+        room = live.running[0].server.waiting_room
+        place = room.lane("/etcdserverpb.KV/Range").window.enter(1, 10**9, now=room.host.clocks.now() + 3600)
+        getting = asyncio.create_task(client.get("a"))
+        await until(room.lines, "the get waits")
+        place.leave()
+        await getting
+    assert [key for key, waited in lines(logs, "slow request", "key", "waited") if waited is not None] == ["a"]
+
+
+async def test_requests_within_the_limits_are_not_logged(tmp_path: Path, logs: Logs) -> None:
+    never = {"warning_unary_request_duration": 3600, "warning_apply_duration": 3600}
+    async with Live(tmp_path, 1, **never) as live, Client(live.running[0].url) as client:
+        await client.put("a", SECRET)
+        await client.txn(then=[txn.get("a")])
+    assert lines(logs, "slow request") == lines(logs, "slow apply") == []
+
+
+async def watch(client: Client) -> None:
+    async with client.watch("bob/", prefix=True) as events:
+        async for _ in events:
+            pass
+
+
+async def test_denials_are_logged_and_name_their_keys(ann: Client, logs: Logs) -> None:
+    mixed = [txn.get("shared/a"), txn.put("ann/a", SECRET), txn.put("shared/b", SECRET), txn.put("ann/b", "")]
+    cases = [
+        (ann.put("bob/a", SECRET), "KV/Put", "bob/a", " (key: bob/a)"),
+        (ann.get("bob/\x1b"), "KV/Range", r"bob/\x1b", r" (key: bob/\x1b)"),
+        (ann.delete("a", "c"), "KV/DeleteRange", "[a, c)", " (key: [a, c))"),
+        (ann.txn(then=mixed), "KV/Txn", "shared/b", " (keys: shared/a, ann/a, shared/b, ...)"),
+        (watch(ann), "Watch/Watch", "bob/*", " (key: bob/*)"),
+        (ann.auth.user_add("eve", SECRET), "Auth/UserAdd", "", ""),
+    ]
+    for call, method, key, named in cases:
+        before = len(logs)
+        with pytest.raises(ClientError) as caught:
+            await call
+        error = caught.value
+        assert error.message.endswith(DENIED)
+        assert str(error) == str(pickle.loads(pickle.dumps(error))) == error.message + named
+        assert str(explain(error)).startswith(str(error))
+        assert lines(logs[before:], "permission denied", "method", "user", "key") == [
+            (f"etcdserverpb.{method}", "ann", key)
+        ]
+
+
+async def test_each_denied_put_of_a_batch_is_logged(ann: Client, logs: Logs) -> None:
+    await ann.put("ann/a", "")
+    errors = await asyncio.gather(*[ann.put(f"bob/{number}", SECRET) for number in range(4)], return_exceptions=True)
+    assert list(map(str, errors)) == [f"{DENIED} (key: bob/{number})" for number in range(4)]
+    assert sorted(lines(logs, "permission denied", "key")) == [(f"bob/{number}",) for number in range(4)]
+
+
+async def test_denial_reveals_no_key_that_the_caller_has_not_named(ann: Client) -> None:
+    lease = await ann.lease_grant(600)
+    async with Client(ann._pool.preferred.url, user="root", password=SECRET) as root:
+        await root.put("hidden", "", lease=lease.id)
+    with pytest.raises(PermissionDenied, match=f"^{DENIED}$"):
+        await ann.lease_revoke(lease.id)
+
+
+async def test_flood_of_one_user_neither_fills_the_log_nor_hides_others(logs: Logs) -> None:
+    now = 0.0
+    log = RequestLog(Mock(identify=lambda call: Mock(user=call.text("token"))), lambda: now)
+
+    def deny(*users: str) -> list[tuple[Any, ...]]:
+        logs.clear()
+        for user in users:
+            log.denied("/etcdserverpb.KV/Put", LocalCall(b"", Origin({"token": user})), b"malformed")
+        return lines(logs, "permission denied", "user", "skipped")
+
+    assert deny(*["ann"] * 100, "bob") == [("ann", 0)] * USER_LINES_MAX + [("bob", 100 - USER_LINES_MAX)]
+    assert len(deny(*map(str, range(100)))) == LINES_MAX - USER_LINES_MAX - 1
+    now += PERIOD_SECONDS
+    assert deny("ann") == [("ann", 100 - (LINES_MAX - USER_LINES_MAX - 1))]
+
+
+@pytest.mark.parametrize(
+    ("low", "high", "text"),
+    [(b"\0", None, "*"), (b"a", None, "[a, ...)"), (b"", b"b", "[, b)"), (b"\xff", b"\xff\xff", r"[\xff, \xff\xff)")],
+)
+def test_text_of_unusual_ranges(low: bytes, high: bytes | None, text: str) -> None:
+    assert str(Access("read", low, high)) == text
+
+
+@pytest.mark.parametrize("prefix", ["", "experimental-"])
+def test_etcd_flags_set_the_limits(prefix: str) -> None:
+    config = resolve({f"{prefix}warning-apply-duration": "2s", f"{prefix}warning-unary-request-duration": "0s"}, {})
+    assert (config.warning_apply_duration, config.warning_unary_request_duration, config.notes) == (2, 0.3, ())
