@@ -192,22 +192,21 @@ class KeyCalls:
             return None
 
     async def sizes(
-        self, prefix: Bytes = "", *, depth: int = 1, separator: Bytes = "/", timeout: float | None = None
+        self, prefix: Bytes = "", *, depth: int = 1, timeout: float | None = None
     ) -> AsyncIterator[FolderSize]:
         """Yield the sizes of the folders and keys below a prefix, in key order. No value is transferred.
 
         prefix: the prefix, which may be empty.
-        depth: how many levels below the prefix the folders are. A key above that level is yielded by itself.
-        separator: what separates the levels of a key.
+        depth: a folder ends at this many slashes after the prefix. A key with fewer is yielded by itself.
         timeout: the seconds to wait for each page.
 
         A large prefix is read in pages, each at the newest revision. etcd and older members raise `Unimplemented`.
         """
         key, range_end = key_range(prefix, range_end=None, prefix=True, from_key=False)
-        depth += to_bytes(prefix).count(to_bytes(separator))
+        depth += to_bytes(prefix).count(b"/")
         last: FolderSize | None = None  # the next page may continue it
         while key:
-            request = keys_pb2.SizesRequest(key=key, range_end=range_end, separator=to_bytes(separator), depth=depth)
+            request = keys_pb2.SizesRequest(key=key, range_end=range_end, depth=depth)
             page = await self._calls.read(lambda e: e.keys.Sizes, request, timeout)
             for part in page.sizes:
                 if last and last.name == part.name:

@@ -420,27 +420,23 @@ class SizesRequest(_message.Message):
 
     KEY_FIELD_NUMBER: _builtins.int
     RANGE_END_FIELD_NUMBER: _builtins.int
-    SEPARATOR_FIELD_NUMBER: _builtins.int
     DEPTH_FIELD_NUMBER: _builtins.int
     key: _builtins.bytes
     """The start of the range, or the `next_key` of the previous page. Required."""
     range_end: _builtins.bytes
     """The end of the range, exclusive. Empty: only `key`."""
-    separator: _builtins.bytes
-    """What separates the levels of a key, such as "/". Required."""
     depth: _builtins.int
-    """A key's folder is its beginning, up to and including this many separators."""
+    """A key's folder is its beginning, up to and including this many slashes."""
     def __init__(
         self,
         *,
         key: _builtins.bytes = ...,
         range_end: _builtins.bytes = ...,
-        separator: _builtins.bytes = ...,
         depth: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["depth", b"depth", "key", b"key", "range_end", b"range_end", "separator", b"separator"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["depth", b"depth", "key", b"key", "range_end", b"range_end"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -480,7 +476,7 @@ Global___SizesResponse: _TypeAlias = SizesResponse  # noqa: Y015
 
 @_typing.final
 class FolderSize(_message.Message):
-    """The keys of one folder, or a single key that has too few separators to be in a folder."""
+    """The keys of one folder, or a single key that has too few slashes to be in a folder."""
 
     DESCRIPTOR: _descriptor.Descriptor
 

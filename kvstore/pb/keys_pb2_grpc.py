@@ -135,7 +135,7 @@ class KeysServicer:
         """Returns a page of the sizes of the folders in a range, without any values. A page covers about 10,000 keys or
         32 MiB at most, so a folder can continue on the next page. Each page is read at the newest revision.
         Permission: read on the range.
-        Errors: INVALID_ARGUMENT if the separator is empty or the depth is over 256.
+        Errors: INVALID_ARGUMENT if the depth is over 256.
         """
         import grpc
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)

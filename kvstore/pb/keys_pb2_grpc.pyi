@@ -71,7 +71,7 @@ class KeysStub:
     """Returns a page of the sizes of the folders in a range, without any values. A page covers about 10,000 keys or
     32 MiB at most, so a folder can continue on the next page. Each page is read at the newest revision.
     Permission: read on the range.
-    Errors: INVALID_ARGUMENT if the separator is empty or the depth is over 256.
+    Errors: INVALID_ARGUMENT if the depth is over 256.
     """
     Topics: _grpc.UnaryUnaryMultiCallable[_keys_pb2.TopicsRequest, _keys_pb2.TopicsResponse]
     """Returns a page of the names of the topics that have a message key. Its cost does not depend on their sizes.
@@ -125,7 +125,7 @@ class KeysAsyncStub(KeysStub):
     """Returns a page of the sizes of the folders in a range, without any values. A page covers about 10,000 keys or
     32 MiB at most, so a folder can continue on the next page. Each page is read at the newest revision.
     Permission: read on the range.
-    Errors: INVALID_ARGUMENT if the separator is empty or the depth is over 256.
+    Errors: INVALID_ARGUMENT if the depth is over 256.
     """
     Topics: _aio.UnaryUnaryMultiCallable[_keys_pb2.TopicsRequest, _keys_pb2.TopicsResponse]  # type: ignore[assignment]
     """Returns a page of the names of the topics that have a message key. Its cost does not depend on their sizes.
@@ -218,7 +218,7 @@ class KeysServicer(metaclass=_abc_1.ABCMeta):
         """Returns a page of the sizes of the folders in a range, without any values. A page covers about 10,000 keys or
         32 MiB at most, so a folder can continue on the next page. Each page is read at the newest revision.
         Permission: read on the range.
-        Errors: INVALID_ARGUMENT if the separator is empty or the depth is over 256.
+        Errors: INVALID_ARGUMENT if the depth is over 256.
         """
 
     @_abc_1.abstractmethod

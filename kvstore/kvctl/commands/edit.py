@@ -7,20 +7,16 @@ import shlex
 import shutil
 import tempfile
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Final
+from typing import Annotated, Final
 
 import typer
 
-from kvstore.client.types import KeyValue, PutResult
 from kvstore.kvctl.commands.keys import put_if
 from kvstore.kvctl.context import NoTable
 from kvstore.kvctl.copying import read_deadlines
 from kvstore.kvctl.failures import Failure
 from kvstore.kvctl.formats import say
 from kvstore.kvctl.printers import write_result
-
-if TYPE_CHECKING:
-    from kvstore.client import Client
 
 _NAME_CHARACTERS: Final = 100  # the file is named after the key's end, whose suffix tells the editor the syntax
 _FINAL_LINE_BREAK: Final = re.compile(rb"\r?\n\Z")
@@ -36,6 +32,8 @@ async def edit(context: NoTable, key: Annotated[str, typer.Argument(help="The ke
 
     kvctl edit config/proxy.yaml
     """
+    from kvstore.client import txn
+
     raw_key = os.fsencode(key)
     result = await context.client.get(raw_key)
     original = result.value or b""
@@ -48,19 +46,20 @@ async def edit(context: NoTable, key: Annotated[str, typer.Argument(help="The ke
         edited = file.read_bytes()
         if not original.endswith(b"\n"):
             edited = _FINAL_LINE_BREAK.sub(b"", edited)
-        saved = None if edited == original else await _save(context.client, raw_key, edited, result.kvs)
+        if edited == original:
+            say("The value is unchanged, so nothing was written.")
+        else:
+            deadlines = await read_deadlines(context.client, [raw_key])  # etcd has no TTLs, and refuses `keep_ttl`
+            request = txn.put(raw_key, edited, ignore_lease=bool(result.kvs), keep_ttl=bool(deadlines.get(raw_key)))
+            is_unchanged = txn.mod_revision(raw_key).equals(result.kvs[0].mod_revision if result.kvs else 0)
+            write_result(await put_if(context.client, [is_unchanged], request), context.write_out)
     except BaseException:
         if file.exists() and file.read_bytes() != original:
             say(f"Your text is in {file}")
         else:
             shutil.rmtree(folder)
         raise
-
     shutil.rmtree(folder)
-    if saved is None:
-        say("The value is unchanged, so nothing was written.")
-    else:
-        write_result(saved, context.write_out)
 
 
 async def _run_editor(file: Path) -> None:
@@ -71,13 +70,3 @@ async def _run_editor(file: Path) -> None:
         raise Failure(f"{command[0]}: {error.strerror}; set EDITOR to your editor") from None
     if code := await process.wait():
         raise Failure(f"{command[0]} exited with {code}; nothing was written")
-
-
-async def _save(client: "Client", key: bytes, value: bytes, before: tuple[KeyValue, ...]) -> PutResult:
-    """Write the value if the key is still as in `before`, which is empty if the key did not exist."""
-    from kvstore.client import txn
-
-    revision = before[0].mod_revision if before else 0
-    deadlines = await read_deadlines(client, [key])  # etcd refuses `keep_ttl`, so only a key with a TTL gets it
-    request = txn.put(key, value, ignore_lease=bool(before), keep_ttl=bool(deadlines.get(key)))
-    return await put_if(client, [txn.mod_revision(key).equals(revision)], request)

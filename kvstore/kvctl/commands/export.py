@@ -6,7 +6,6 @@ import secrets
 from collections.abc import AsyncIterator, Iterator
 from contextlib import contextmanager
 from datetime import UTC, datetime
-from enum import StrEnum
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, Annotated
 
@@ -20,7 +19,7 @@ from kvstore.kvctl.documents import Values, write_json_document, write_yaml_docu
 from kvstore.kvctl.failures import ExitCode, Failure, LeftOut, usage
 from kvstore.kvctl.formats import base64_text, quote
 from kvstore.kvctl.importing.detection import format_by_name
-from kvstore.kvctl.importing.records import Leased
+from kvstore.kvctl.importing.records import Format, Leased
 from kvstore.kvctl.importing.text import CHARACTERS_MAX
 from kvstore.kvctl.printers import kv_json
 from kvstore.kvctl.standard_output import is_stdout, open_output, printing_beside
@@ -33,30 +32,18 @@ if TYPE_CHECKING:
 Keys = AsyncIterator[tuple[KeyValue, float | None]]  # each key with its expiry time, or None if it has no TTL
 
 
-class FileFormat(StrEnum):
-    JSONL = "jsonl"
-    JSON = "json"
-    YAML = "yaml"
-
-
 async def export(
     context: Context,
-    destination: Annotated[
-        Path,
-        typer.Argument(metavar="DEST", help="A directory; a file named *.jsonl, *.json or *.yaml; or - for stdout."),
-    ],
+    destination: Annotated[Path, typer.Argument(metavar="DEST", help="A directory, *.jsonl, *.json, *.yaml or -.")],
     prefix: Annotated[str, typer.Option("--prefix", help="Export the keys with this prefix.")],
     rev: Annotated[int, typer.Option(help="Export the keys as of this revision; 0 means the latest.")] = 0,
     leased: Annotated[Leased, typer.Option(help="Skip keys that have a lease, or export them.")] = Leased.SKIP,
-    format_: Annotated[
-        FileFormat | None, typer.Option("--format", help="The file's format.", show_default="by suffix; jsonl for -")
-    ] = None,
 ) -> None:
     """Export the keys under a prefix to a directory (one file per key), or as JSON Lines, JSON or YAML.
 
     All values are read at the same revision. A key without the prefix is a path in the directory, or in the nested JSON
     or YAML. Keys that the format cannot hold are skipped. They are listed on stderr, and the exit code is 5. JSON Lines
-    holds every key, and only it has room for TTLs. Only you can read the files and the new directories.
+    holds every key, and only it has room for TTLs; - writes it to stdout. Only you can read new files and directories.
 
     A key that has expired or been deleted since the exported revision has no TTL in the file, and kvctl warns of it.
 
@@ -65,17 +52,15 @@ async def export(
     kvctl export --prefix site/ ./site
 
     kvctl export --prefix '' backup.jsonl
-
-    kvctl export --prefix config/ - --format yaml
     """
-    file_format = format_ or _format_of(destination)
+    file_format = _format_of(destination)
     raw_prefix = os.fsencode(prefix)
     left_out = LeftOut()
     warn = Warnings()
     counted = await context.client.get(raw_prefix, prefix=True, revision=rev, count_only=True)
     revision = rev or counted.header.revision
     key_with_ttl = await context.client.find_ttl(raw_prefix)  # None if no key under the prefix has a TTL
-    is_jsonl = file_format is FileFormat.JSONL
+    is_jsonl = file_format is Format.JSONL
     _warn_of_lost_ttls(warn, key_with_ttl, is_jsonl, rev)
 
     # With --rev, a key may have expired since, so `find_ttl` misses it. Reading the TTLs finds and reports such keys.
@@ -93,17 +78,16 @@ async def export(
     _report(context, destination, count, revision, left_out)
 
 
-def _format_of(destination: Path) -> FileFormat | None:
+def _format_of(destination: Path) -> Format | None:
     """Return the format that the name stands for, or None for a directory."""
     if is_stdout(destination):
-        return FileFormat.JSONL
+        return Format.JSONL
     named = format_by_name(destination) if "." in destination.name else None
     if named is None or destination.is_dir():
         return None
-    try:
-        return FileFormat(named)
-    except ValueError:
-        raise usage(f"export: cannot write {named}; name a .jsonl, .json or .yaml file, or a directory") from None
+    if named not in (Format.JSONL, Format.JSON, Format.YAML):
+        raise usage(f"export: cannot write {named}; name a .jsonl, .json or .yaml file, or a directory")
+    return named
 
 
 def _warn_of_lost_ttls(warn: Warnings, key_with_ttl: bytes | None, is_jsonl: bool, rev: int) -> None:
@@ -166,7 +150,7 @@ async def _write_jsonl(file: Path, kvs: Keys, prefix_length: int, progress: Prog
 
 
 async def _write_document(
-    file: Path, file_format: FileFormat, kvs: Keys, prefix: bytes, left_out: LeftOut, progress: Progress
+    file: Path, file_format: Format, kvs: Keys, prefix: bytes, left_out: LeftOut, progress: Progress
 ) -> int:
     """Write a nested document, and return the number of its keys. Skipped keys are added to `left_out`."""
     values: Values = {}
@@ -179,13 +163,13 @@ async def _write_document(
         value = _text_or_bytes(kv.value)
         if isinstance(name, bytes):
             left_out.add(quote(kv.key), "the key is not UTF-8")
-        elif isinstance(value, bytes) and file_format is FileFormat.JSON:
+        elif isinstance(value, bytes) and file_format is Format.JSON:
             left_out.add(quote(kv.key), "the value is not UTF-8")
         else:
             values[name] = value
         progress.advance()
 
-    write_document = write_json_document if file_format is FileFormat.JSON else write_yaml_document
+    write_document = write_json_document if file_format is Format.JSON else write_yaml_document
     with open_output(file, replacing) as out:
         write_document(values, out)
     return len(values)

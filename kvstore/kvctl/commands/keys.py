@@ -107,7 +107,12 @@ async def put(
     ttl_seconds = parse_ttl(ttl, "put: --ttl")
     raw_key = os.fsencode(key)
     data = b"" if ignore_value else value_bytes(value)
-    if conditions := _conditions(raw_key, if_absent, if_value, if_mod_revision):
+    conditions = [ops.version(raw_key).equals(0)] if if_absent else []
+    if if_value is not None:
+        conditions.append(ops.value(raw_key).equals(os.fsencode(if_value)))
+    if if_mod_revision is not None:
+        conditions.append(ops.mod_revision(raw_key).equals(if_mod_revision))
+    if conditions:
         request = ops.put(raw_key, data, ttl=ttl_seconds, keep_ttl=keep_ttl, **options)
         result = await put_if(context.client, conditions, request, idempotency_key)
     else:
@@ -115,19 +120,6 @@ async def put(
             raw_key, data, ttl=ttl_seconds, keep_ttl=keep_ttl, idempotency_key=idempotency_key, **options
         )
     write_result(result, context.write_out)
-
-
-def _conditions(key: bytes, absent: bool, value: str | None, mod_revision: int | None) -> "list[Compare]":
-    from kvstore.client import txn as ops
-
-    conditions = []
-    if absent:
-        conditions.append(ops.version(key).equals(0))
-    if value is not None:
-        conditions.append(ops.value(key).equals(os.fsencode(value)))
-    if mod_revision is not None:
-        conditions.append(ops.mod_revision(key).equals(mod_revision))
-    return conditions
 
 
 async def put_if(

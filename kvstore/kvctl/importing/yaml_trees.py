@@ -37,9 +37,9 @@ def parse_yaml(text: str) -> list[Node]:
     except yaml.MarkedYAMLError as error:
         marks = ((error.context, error.context_mark), (error.problem, error.problem_mark))
         causes = [f"line {mark.line + 1}: {cause}" for cause, mark in marks if cause and mark]
-        raise Unreadable(
-            f"not valid YAML: {'; '.join(causes)}{_tab_hint(text, error)}{no_break_space_hint(text)}"
-        ) from None
+        if error.problem_mark and text.startswith("\t", error.problem_mark.index):
+            causes.append("replace the tab with spaces")
+        raise Unreadable(f"not valid YAML: {'; '.join(causes)}{no_break_space_hint(text)}") from None
     except yaml.reader.ReaderError as error:
         line = text.encode().count(b"\n", 0, error.position) + 1
         raise Unreadable(f"line {line}: not valid YAML: {error.reason}") from None
@@ -49,12 +49,6 @@ def parse_yaml(text: str) -> list[Node]:
     own_size_allowance = _NODE_BYTES * len(text)
     expander = _Expander(bytes_max=own_size_allowance + EXPANSION_MAX)
     return [expander.expand(document) for document in documents]
-
-
-def _tab_hint(text: str, error: "yaml.MarkedYAMLError") -> str:
-    mark = error.problem_mark
-    is_at_tab = mark is not None and text[mark.index : mark.index + 1] == "\t"
-    return "; replace the tab with spaces" if is_at_tab else ""
 
 
 class _Expander:

@@ -61,8 +61,8 @@ def _check_key(request: FindTtlRequest | SizesRequest | TimeToLiveRequest) -> No
 
 def _check_sizes(request: SizesRequest) -> None:
     _check_key(request)
-    if not request.separator or request.depth > DEPTH_MAX:
-        raise KvError(Code.INVALID_ARGUMENT, f"etcdserver: sizes need a separator, and a depth of at most {DEPTH_MAX}")
+    if request.depth > DEPTH_MAX:
+        raise KvError(Code.INVALID_ARGUMENT, f"etcdserver: the depth of folders must be at most {DEPTH_MAX}")
 
 
 def _check_put(request: KeysPutRequest) -> None:

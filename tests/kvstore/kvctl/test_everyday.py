@@ -50,13 +50,11 @@ async def test_ls_lists_one_level(app: App, kvctl: Kvctl) -> None:
     await app.client.txn(then=[txn.put(key) for key in keys])
     assert (await kvctl("ls")).out.split() == ["a", "a/", "ab/", "x:y:z"]
     assert (await kvctl("ls", "a/")).out.split() == ["a/", "a//", "a/b", "a/b/", "a/b0", "a/line\\nbreak"]
-    assert (await kvctl("ls", "x:", "--separator=:")).out == "x:y:\n"
     assert (await kvctl("ls", "a/b/", "-w", "json")).documents == [
         {"key": base64.b64encode(b"a/b/c").decode()},
         {"prefix": base64.b64encode(b"a/b/d/").decode()},
     ]
     assert await kvctl("ls", "missing/") == (0, "", "")
-    assert (await kvctl("ls", "--separator=")).code == 2
 
 
 async def test_ls_skips_the_keys_of_each_folder(app: App, kvctl: Kvctl, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -78,11 +76,6 @@ async def test_ls_skips_the_keys_of_each_folder(app: App, kvctl: Kvctl, monkeypa
     assert (await kvctl("ls", "t/")).out.split() == sorted(folders + files)
     assert len(received) < 4 * len(folders + files)
     assert not any(kv.value for kv in received)
-
-
-async def test_ls_stops_after_the_last_possible_folder(app: App, kvctl: Kvctl) -> None:
-    await app.client.txn(then=[txn.put(b"\xff%d" % number) for number in range(20)])
-    assert (await kvctl("ls", "--separator=\udcff")).out == "\\xff\n"
 
 
 async def test_du_prints_the_largest_folders_and_keys(app: App, kvctl: Kvctl) -> None:
@@ -115,10 +108,9 @@ async def test_sizes_are_added_up_across_bounded_pages(app: App, monkeypatch: py
     assert keys_by_page == [3, 3, 3, 1]
 
 
-@pytest.mark.parametrize("options", [{"separator": ""}, {"depth": 257}])
-async def test_sizes_refuse_invalid_levels(app: App, options: dict[str, Any]) -> None:
-    with pytest.raises(InvalidRequest, match="need a separator, and a depth"):
-        await anext(app.client.sizes(**options))
+async def test_sizes_refuse_an_excessive_depth(app: App) -> None:
+    with pytest.raises(InvalidRequest, match="must be at most 256"):
+        await anext(app.client.sizes(depth=257))
 
 
 async def test_du_names_the_cause_if_the_member_lacks_the_call(kvctl: Kvctl, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -77,8 +77,8 @@ async def test_suffix_chooses_the_format(app: App, kvctl: Kvctl, tmp_path: Path)
 
 
 async def test_export_does_not_replace_a_pipe(kvctl: Kvctl, tmp_path: Path) -> None:
-    os.mkfifo(pipe := tmp_path / "pipe")
-    outcome = await kvctl("export", "--prefix=", str(pipe), "--format=json")
+    os.mkfifo(pipe := tmp_path / "pipe.json")
+    outcome = await kvctl("export", "--prefix=", str(pipe))
     assert (outcome.code, pipe.is_fifo()) == (2, True)
 
 
@@ -94,7 +94,6 @@ async def test_document_skips_the_bytes_that_it_cannot_hold(app: App, kvctl: Kvc
 def test_standard_output_gets_only_the_file(cluster: Cluster, tmp_path: Path) -> None:
     with SyncClient(cluster.endpoints) as client:
         client.put("c/a", "1")
-    assert processes.kvctl(cluster, "export", "--prefix=c/", "-", "--format=yaml").ok() == b"a: '1'\n"
     assert json.loads(processes.kvctl(cluster, "export", "--prefix=c/", "-").ok())["value"] == "MQ=="
 
     commands = {("snapshot", "save"): ("snapshot", "status")}

@@ -369,7 +369,7 @@ def keys_cases() -> list[Case]:
     ]
     find = _unary(keys_pb2_grpc.KeysStub, "FindTtl", keys_pb2.FindTtlRequest(key=b"k2", range_end=b"k8"))
     cases = [Case("/kvstore.v1.Keys/FindTtl", "range", (("r", b"k2", b"k8"),), find)]
-    sizes = _unary(keys_pb2_grpc.KeysStub, "Sizes", keys_pb2.SizesRequest(key=b"k2", range_end=b"k8", separator=b"/"))
+    sizes = _unary(keys_pb2_grpc.KeysStub, "Sizes", keys_pb2.SizesRequest(key=b"k2", range_end=b"k8"))
     cases.append(Case("/kvstore.v1.Keys/Sizes", "range", (("r", b"k2", b"k8"),), sizes))
     topics = _unary(keys_pb2_grpc.KeysStub, "Topics", keys_pb2.TopicsRequest())
     cases.append(Case("/kvstore.v1.Keys/Topics", "all", (), topics))

@@ -122,7 +122,7 @@ def find_ttl(world: World, user: User) -> Request:
 
 
 def sizes(world: World, user: User) -> Request:
-    message = keys_pb2.SizesRequest(**_span(world, user), separator=b"/", depth=1)
+    message = keys_pb2.SizesRequest(**_span(world, user), depth=1)
     return Request("Keys/Sizes", message, user.may_read(message.key, message.range_end))
 
 

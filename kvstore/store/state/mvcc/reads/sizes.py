@@ -28,8 +28,6 @@ async def sizes_page(view: ReadView, request: SizesRequest, meter: Meter) -> Siz
         source = Unexpired(source, view)
     lookahead = Lookahead(view, RangeRequest(key=request.key, range_end=request.range_end), source, PAGE_KEYS)
     budget = view.budget()
-    separator = request.separator
-    depth = request.depth
 
     response = SizesResponse()
     keys_read = bytes_read = name_bytes = 0
@@ -37,7 +35,7 @@ async def sizes_page(view: ReadView, request: SizesRequest, meter: Meter) -> Siz
         step = source.kvs(_STEP_KEYS)
         await lookahead.advance(step)
         kvs = [KeyValue.FromString(kv) for kv in step]
-        for name, group in groupby(kvs, lambda kv: _folder_or_key(kv.key, separator, depth)):
+        for name, group in groupby(kvs, lambda kv: _folder_or_key(kv.key, request.depth)):
             if not response.sizes or response.sizes[-1].name != name:
                 meter.keep([name])
                 response.sizes.add(name=name)
@@ -55,7 +53,7 @@ async def sizes_page(view: ReadView, request: SizesRequest, meter: Meter) -> Siz
     return response
 
 
-def _folder_or_key(key: bytes, separator: bytes, depth: int) -> bytes:
-    """Return the key up to and including its separator number `depth`, or all of it if it has fewer."""
-    parts = key.split(separator, depth)
+def _folder_or_key(key: bytes, depth: int) -> bytes:
+    """Return the key up to and including its slash number `depth`, or all of it if it has fewer."""
+    parts = key.split(b"/", depth)
     return key.removesuffix(parts[-1]) if len(parts) > depth else key
