@@ -9,7 +9,7 @@ from collections.abc import Iterable
 from kvstore.member.exits import NeedsRepair, OnFatal
 from kvstore.settings.config import ServerConfig
 from kvstore.store.data import repair
-from kvstore.store.state.cluster.members import Member
+from kvstore.store.state.cluster.members import MemberRecord
 from kvstore.store.state.mvcc.store import StoreCorrupt, StoreError
 
 
@@ -19,9 +19,9 @@ class ReadFailureHandler:
         self._may_repair = config.repair_from_peers
         self._on_fatal = on_fatal
         # A copy of the membership, because `handle` may run in the store's threads, which must not access the server.
-        self._members: list[Member] = []
+        self._members: list[MemberRecord] = []
 
-    def set_members(self, members: Iterable[Member]) -> None:
+    def set_members(self, members: Iterable[MemberRecord]) -> None:
         """Record the cluster's members, including this one. Call this once the store is open, and after each change."""
         self._members = list(members)
 

@@ -39,7 +39,7 @@ from kvstore.store.autopilot.loop import AutopilotLoop
 from kvstore.store.clocks.clocks import Clocks
 from kvstore.store.data.catching_up import CatchUp
 from kvstore.store.data.log_and_store import OpenMember
-from kvstore.store.data.repair import is_suspected
+from kvstore.store.data.repair import is_marked_doubtful
 from kvstore.store.data.rollback import RollbackGuard
 from kvstore.store.data.sharing import StateSource
 from kvstore.store.joining.admission import Admission
@@ -220,7 +220,7 @@ class KvServer:
         await replica.replay()
         self.auth.drop_simple_tokens()  # including those that the log replay has reissued
         await self.corruption.start(replica.spawn)
-        self.peers.is_suspect = is_suspected(self.config.data_dir)
+        self.peers.may_be_corrupt = is_marked_doubtful(self.config.data_dir)
         replica.spawn(self._publish())
 
     def _start_background_work(self) -> None:

@@ -22,7 +22,7 @@ from kvstore.store.membership.leader_calls import LOOK, LeaderCalls, query
 from kvstore.store.membership.peers import Peers
 from kvstore.store.replica import Replica
 from kvstore.store.state.cluster.alarms import ISOLATED, isolated_members
-from kvstore.store.state.cluster.members import Member
+from kvstore.store.state.cluster.members import MemberRecord
 from kvstore.version import VERSION
 
 log = structlog.get_logger(__name__)
@@ -147,7 +147,7 @@ class Overview:
         )
 
 
-def _with_newest_roles(members: list[Member], standings: list[Standing]) -> list[Member]:
+def _with_newest_roles(members: list[MemberRecord], standings: list[Standing]) -> list[MemberRecord]:
     """Return the members with the roles that count in an election, which are those of the most advanced log.
 
     Votes may have moved while this member was down, and without a leader it cannot learn that from the log.

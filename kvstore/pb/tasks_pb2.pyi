@@ -3561,13 +3561,13 @@ class Delivery(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     QUEUE_FIELD_NUMBER: _builtins.int
-    ITEM_FIELD_NUMBER: _builtins.int
+    TASK_ID_FIELD_NUMBER: _builtins.int
     PRIORITY_FIELD_NUMBER: _builtins.int
     ATTEMPT_FIELD_NUMBER: _builtins.int
     NUMBER_FIELD_NUMBER: _builtins.int
     HOLDER_FIELD_NUMBER: _builtins.int
-    AT_FIELD_NUMBER: _builtins.int
-    HOLD_MS_FIELD_NUMBER: _builtins.int
+    DUE_TIME_FIELD_NUMBER: _builtins.int
+    RUN_TIMEOUT_MS_FIELD_NUMBER: _builtins.int
     SINCE_FIELD_NUMBER: _builtins.int
     ORDER_FIELD_NUMBER: _builtins.int
     NEXT_FIELD_NUMBER: _builtins.int
@@ -3585,8 +3585,7 @@ class Delivery(_message.Message):
     GENERATION_FIELD_NUMBER: _builtins.int
     IS_REFUSED_FIELD_NUMBER: _builtins.int
     queue: _builtins.str
-    item: _builtins.str
-    """The task's id."""
+    task_id: _builtins.str
     priority: _builtins.int
     attempt: _builtins.int
     """Number of attempts, including the current one."""
@@ -3594,10 +3593,10 @@ class Delivery(_message.Message):
     """The task's position among the waiting tasks, or its fencing token while it is assigned."""
     holder: _builtins.int
     """Lease id of the worker to which the task is assigned. 0: none."""
-    at: _builtins.int
+    due_time: _builtins.int
     """When a delayed task is due, or when an assigned task times out."""
-    hold_ms: _builtins.int
-    """The run timeout. 0: no limit."""
+    run_timeout_ms: _builtins.int
+    """0: no limit."""
     since: _builtins.int
     """When the task began to wait for a worker."""
     order: _builtins.bytes
@@ -3634,13 +3633,13 @@ class Delivery(_message.Message):
         self,
         *,
         queue: _builtins.str = ...,
-        item: _builtins.str = ...,
+        task_id: _builtins.str = ...,
         priority: _builtins.int = ...,
         attempt: _builtins.int = ...,
         number: _builtins.int = ...,
         holder: _builtins.int = ...,
-        at: _builtins.int = ...,
-        hold_ms: _builtins.int = ...,
+        due_time: _builtins.int = ...,
+        run_timeout_ms: _builtins.int = ...,
         since: _builtins.int = ...,
         order: _builtins.bytes = ...,
         next: _builtins.str = ...,
@@ -3660,7 +3659,7 @@ class Delivery(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["task", b"task"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["at", b"at", "attempt", b"attempt", "awaits_start", b"awaits_start", "counts_for_key", b"counts_for_key", "error_bytes", b"error_bytes", "excused", b"excused", "generation", b"generation", "hold_ms", b"hold_ms", "holder", b"holder", "is_behind", b"is_behind", "is_refused", b"is_refused", "item", b"item", "key", b"key", "listing", b"listing", "losses", b"losses", "next", b"next", "number", b"number", "order", b"order", "previous", b"previous", "priority", b"priority", "queue", b"queue", "since", b"since", "started", b"started", "task", b"task"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "awaits_start", b"awaits_start", "counts_for_key", b"counts_for_key", "due_time", b"due_time", "error_bytes", b"error_bytes", "excused", b"excused", "generation", b"generation", "holder", b"holder", "is_behind", b"is_behind", "is_refused", b"is_refused", "key", b"key", "listing", b"listing", "losses", b"losses", "next", b"next", "number", b"number", "order", b"order", "previous", b"previous", "priority", b"priority", "queue", b"queue", "run_timeout_ms", b"run_timeout_ms", "since", b"since", "started", b"started", "task", b"task", "task_id", b"task_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3680,7 +3679,7 @@ class TaskDelivery(_message.Message):
     ERROR_FIELD_NUMBER: _builtins.int
     IS_CANCELLED_FIELD_NUMBER: _builtins.int
     THEN_FIELD_NUMBER: _builtins.int
-    LATE_FIELD_NUMBER: _builtins.int
+    START_TIMER_FIELD_NUMBER: _builtins.int
     RELEASES_FIELD_NUMBER: _builtins.int
     DEADLINE_FIELD_NUMBER: _builtins.int
     PARENT_FIELD_NUMBER: _builtins.int
@@ -3706,7 +3705,7 @@ class TaskDelivery(_message.Message):
     """Cancellation was requested while the task was running, or waiting for an earlier task with the same ordering key."""
     then: _builtins.str
     """Id of the final task of this task's group."""
-    late: _builtins.int
+    start_timer: _builtins.int
     """Number of the timer for the start timeout."""
     releases: _builtins.int
     """How often the task has been released with a delay."""
@@ -3753,7 +3752,7 @@ class TaskDelivery(_message.Message):
         error: _builtins.str = ...,
         is_cancelled: _builtins.bool = ...,
         then: _builtins.str = ...,
-        late: _builtins.int = ...,
+        start_timer: _builtins.int = ...,
         releases: _builtins.int = ...,
         deadline: _builtins.bytes = ...,
         parent: Global___TaskParent | None = ...,
@@ -3771,7 +3770,7 @@ class TaskDelivery(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["limits", b"limits", "parent", b"parent"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["deadline", b"deadline", "due", b"due", "error", b"error", "first_submitted", b"first_submitted", "former_unique_key", b"former_unique_key", "heartbeat_ms", b"heartbeat_ms", "is_cancelled", b"is_cancelled", "is_prunable", b"is_prunable", "is_second_round", b"is_second_round", "is_suspended", b"is_suspended", "keep_ms", b"keep_ms", "late", b"late", "limits", b"limits", "parent", b"parent", "progress", b"progress", "refused_by", b"refused_by", "releases", b"releases", "reserved_bytes", b"reserved_bytes", "then", b"then", "unfit_for", b"unfit_for", "unfit_signals", b"unfit_signals", "unique_key", b"unique_key", "was_asked_to_stop", b"was_asked_to_stop"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["deadline", b"deadline", "due", b"due", "error", b"error", "first_submitted", b"first_submitted", "former_unique_key", b"former_unique_key", "heartbeat_ms", b"heartbeat_ms", "is_cancelled", b"is_cancelled", "is_prunable", b"is_prunable", "is_second_round", b"is_second_round", "is_suspended", b"is_suspended", "keep_ms", b"keep_ms", "limits", b"limits", "parent", b"parent", "progress", b"progress", "refused_by", b"refused_by", "releases", b"releases", "reserved_bytes", b"reserved_bytes", "start_timer", b"start_timer", "then", b"then", "unfit_for", b"unfit_for", "unfit_signals", b"unfit_signals", "unique_key", b"unique_key", "was_asked_to_stop", b"was_asked_to_stop"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -10,7 +10,7 @@ from kvstore.client import Client
 from kvstore.errors import KvError
 from kvstore.operations.gateway.metrics.cluster import raft_metrics
 from kvstore.pb.rpc_pb2 import AlarmRequest, AlarmType
-from kvstore.store.data.repair import is_suspected, mark
+from kvstore.store.data.repair import is_marked_doubtful, mark
 from raft.messages import AppendEntries
 from tests.sim.member.member import Member
 from tests.sim.member.tcp import Tcp
@@ -269,7 +269,7 @@ def test_suspect_learner_of_a_sole_voter_keeps_its_readable_store_and_can_vote_a
         await stop(world, learner)
         learner.config = replace(learner.config, repair_from_peers=True)
         await restart(world, learner)
-        assert not is_suspected(learner.config.data_dir)
+        assert not is_marked_doubtful(learner.config.data_dir)
         await stop(world, voter)
         assert voters(world) == {learner}
 

@@ -5,7 +5,7 @@ from unittest.mock import patch
 
 import pytest
 
-from kvstore.queues.services.tasks.worker.outbox import Outbox
+from kvstore.queues.services.tasks.worker.outbox import AttemptOutbox
 from kvstore.tasks import App, Worker
 from raft.testing.loop import SECOND
 from tests.sim.scripted_cluster import simulate, start
@@ -29,7 +29,7 @@ async def consume(app, handle):
 @pytest.mark.parametrize("program", [work, consume])
 def test_completed_attempt_does_not_run_again(program, monkeypatch):
     events = []
-    send_attempts = Outbox.send_attempts
+    send_attempts = AttemptOutbox.send_attempts
 
     async def script(world):
         def send_late(outbox, *arguments):
@@ -41,7 +41,7 @@ def test_completed_attempt_does_not_run_again(program, monkeypatch):
         async def handle():
             events.append("handled")
             if not resent.is_set():
-                monkeypatch.setattr(Outbox, "send_attempts", send_late)
+                monkeypatch.setattr(AttemptOutbox, "send_attempts", send_late)
                 world.tcp.reset(member.process)
                 await resent.wait()
 

@@ -19,7 +19,7 @@ from kvstore.store.data.witnesses import Witnesses, correct_group
 from kvstore.store.membership.leader_calls import LeaderCalls
 from kvstore.store.membership.peers import Peers
 from kvstore.store.replica import Replica
-from kvstore.store.state.cluster.members import Member
+from kvstore.store.state.cluster.members import MemberRecord
 
 WRONG_MAX: Final = 10  # maximum number of differing keys reported per member
 ATTEMPTS: Final = 5  # a comparison starts again if a compaction or an erasure interrupts it
@@ -133,7 +133,7 @@ class Comparison:
 
 
 def dissenting_members(
-    hashes: dict[int, int], members: list[Member], copies: Collection[int], damaged: Collection[int] = ()
+    hashes: dict[int, int], members: list[MemberRecord], copies: Collection[int], damaged: Collection[int] = ()
 ) -> set[int]:
     """Return those in `hashes` that lack the correct data, or {NOBODY} if they differ and no data counts as correct.
 

@@ -15,7 +15,7 @@ from typing import Final, final
 
 from kvstore.errors import COMPACTED, MALFORMED, TIMEOUT_CONNECTION_LOST, KvError
 from kvstore.pb.peer_pb2 import HashRangesRequest, HashRangesResponse
-from kvstore.store.data.repair import SUSPECTED
+from kvstore.store.data.repair import MAY_BE_CORRUPT
 from kvstore.store.membership.leader_calls import HASH_RANGES, LeaderCalls, query
 from kvstore.store.membership.peers import Peers
 from kvstore.store.replica import Replica
@@ -91,8 +91,8 @@ class RangeHashes:
 
     async def hash_locally(self, request: HashRangesRequest, ranges_max: int = RANGES_MAX) -> HashRangesResponse:
         """`ranges_max` limits the number of ranges that this member chooses. Raises KvError."""
-        if self._peers.is_suspect:  # a read that failed would fail again, and end the process after each start
-            raise SUSPECTED.fresh()
+        if self._peers.may_be_corrupt:  # a read that failed would fail again, and end the process after each start
+            raise MAY_BE_CORRUPT.fresh()
         async with self._hashing:
             began_at = self._replica.now()
             with await comparable_view(self._replica.store) as view:

@@ -21,7 +21,7 @@ from kvstore.store.membership.leader_calls import HASH_KV, LeaderCalls, parse_re
 from kvstore.store.membership.member_views import query_members
 from kvstore.store.membership.peers import Peers
 from kvstore.store.replica import Replica
-from kvstore.store.state.cluster.members import Member
+from kvstore.store.state.cluster.members import MemberRecord
 from kvstore.store.state.mvcc.hash import corrupt_key, hash_kv
 from kvstore.store.state.mvcc.history.erasing import comparable_view
 from kvstore.store.state.mvcc.store import StoreCorrupt
@@ -75,12 +75,12 @@ class StoreHashes:
         if NOBODY in corrupt:
             raise StoreDisputed(self._describe(difference, _DISPUTED_ADVICE))
 
-    async def _newest_members(self, members: list[int]) -> list[Member]:
+    async def _newest_members(self, members: list[int]) -> list[MemberRecord]:
         """Return the members that the most advanced member knows. This member's stop may have moved its vote."""
         views = await query_members(self._calls, self._peers, members)
         known = [self._peers.view(), *(view for view in views.values() if view is not None)]
         newest = max(known, key=lambda view: view.index)
-        return [Member.of(row.member) for row in newest.members]
+        return [MemberRecord.of(row.member) for row in newest.members]
 
     def _corruption_error(self, what: str) -> StoreCorrupt:
         return StoreCorrupt(self._describe(what, _CORRUPT_ADVICE))

@@ -60,7 +60,7 @@ class TaskHashes:
         for task in self._hashing.values():
             task.cancel()
         self._hashing = {}
-        if self._peers.is_suspect:  # it is replaying its log, or a read may end the process as it did before
+        if self._peers.may_be_corrupt:  # it is replaying its log, or a read may end the process as it did before
             return
         view = self._replica.store.view()
         hashing = asyncio.get_running_loop().create_task(hash_tasks(view, self._replica.store.feature_level))

@@ -183,7 +183,7 @@ class MemberJobs:
     # Jobs. Any exception becomes the task's error.
 
     async def _run_job(self, delivery: pb.Delivery) -> None:
-        task_id = delivery.item
+        task_id = delivery.task_id
         task = read_task(TaskRows(self._replica.store), task_id)
         job = _Job(task, token=delivery.number, attempt=delivery.attempt)
         log.info("running a built-in job", task=task.id, job=task.name)

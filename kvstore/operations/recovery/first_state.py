@@ -18,7 +18,7 @@ from kvstore.operations.backup.complete.lineage import Lineage, Position
 from kvstore.operations.recovery.epoch_end import SeenRevisions, end_epoch
 from kvstore.pb.rpc_pb2 import AlarmType
 from kvstore.store.state.cluster import alarms
-from kvstore.store.state.cluster.members import ClusterTable, Member, cluster_id, replace_members
+from kvstore.store.state.cluster.members import ClusterTable, MemberRecord, cluster_id, replace_members
 from kvstore.store.state.mvcc import schema
 from kvstore.store.state.mvcc.encoding import event_key
 from kvstore.store.state.mvcc.group.write_group import WriteGroup
@@ -35,7 +35,7 @@ class FirstState:
 
 
 async def write_first_state(
-    store: MvccStore, members: list[Member], timeline_ends: Lineage, seen: SeenRevisions
+    store: MvccStore, members: list[MemberRecord], timeline_ends: Lineage, seen: SeenRevisions
 ) -> FirstState:
     """Give the store a new cluster id and these members, and end its epoch. Raises RestoreError."""
     # The index must be at least 1, so that a member added later gets this state as a snapshot. At index 0 it would
@@ -69,7 +69,7 @@ def operator_notes(store: MvccStore) -> list[str]:
     return notes
 
 
-def _new_cluster_id(store: MvccStore, members: list[Member], bump: int, index: int, term: int) -> int:
+def _new_cluster_id(store: MvccStore, members: list[MemberRecord], bump: int, index: int, term: int) -> int:
     member_ids = [member.id for member in members]
     old_id = ClusterTable(store).cluster_id
     state = [old_id, index, term, store.current_revision, store.last_entry_time, bump]

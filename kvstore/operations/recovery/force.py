@@ -31,7 +31,7 @@ from kvstore.store.data.identity import Identity, read_identity, unused_boot, wr
 from kvstore.store.data.layout import FORCED_FILE, LOG_DIRECTORY, LOST_ENTRIES_FILE, BootstrapError, take_lock
 from kvstore.store.data.repair import is_marked_corrupt
 from kvstore.store.state.cluster.alarms import drop_isolations, isolated_members
-from kvstore.store.state.cluster.members import ClusterTable, Member, replace_members
+from kvstore.store.state.cluster.members import ClusterTable, MemberRecord, replace_members
 from kvstore.store.state.mvcc.group.write_group import WriteGroup
 from kvstore.store.state.mvcc.store import MvccStore, StoreError
 from raft.errors import RaftError
@@ -53,8 +53,8 @@ class _StoreCopy:
 
 
 class _Outcome(NamedTuple):
-    own: Member
-    former_members: list[Member]
+    own: MemberRecord
+    former_members: list[MemberRecord]
     notes: list[str]
 
 
@@ -160,7 +160,7 @@ async def _rewrite_copy(config: ServerConfig, identity: Identity, copy: _StoreCo
         return _Outcome(own, former_members, notes)
 
 
-def _own_member(config: ServerConfig, identity: Identity, store: MvccStore) -> Member:
+def _own_member(config: ServerConfig, identity: Identity, store: MvccStore) -> MemberRecord:
     """Return this member's row for the new cluster: a voter, with the peer URLs of its settings if it has any."""
     table = ClusterTable(store)
     known = table.member(identity.member_id)

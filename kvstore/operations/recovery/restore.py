@@ -44,7 +44,7 @@ from kvstore.store.data.layout import (
     BootstrapError,
     take_lock,
 )
-from kvstore.store.state.cluster.members import ClusterTable, Member, cluster_id
+from kvstore.store.state.cluster.members import ClusterTable, MemberRecord, cluster_id
 from kvstore.store.state.mvcc.store import MvccStore, StoreError
 from kvstore.store.state.mvcc.ttls import deadline_keys, deadline_row
 from raft.errors import RaftError
@@ -137,7 +137,9 @@ def _check_room(target: Path, staging_dir: Path, needed: int) -> None:
         )
 
 
-def _build_store(folder: Path, members: list[Member], path: Path, bump: int, on_progress: OnProgress) -> _BuiltStore:
+def _build_store(
+    folder: Path, members: list[MemberRecord], path: Path, bump: int, on_progress: OnProgress
+) -> _BuiltStore:
     """Load the snapshot file at `path` into a new store in `folder`."""
     with file.open_database(path) as reader, closing(MvccStore.open(folder)) as store:
         ClusterTable(store).bootstrap(members)

@@ -36,7 +36,7 @@ from kvstore.store.data.layout import RESTORED_DIRECTORY, BootstrapError
 from kvstore.store.joining.auto_join import POLL_SECONDS
 from kvstore.store.joining.auto_join import look as query_views
 from kvstore.store.membership.leader_calls import ChannelFactory
-from kvstore.store.state.cluster.members import ClusterTable, Member
+from kvstore.store.state.cluster.members import ClusterTable, MemberRecord
 
 log = structlog.get_logger(__name__)
 
@@ -48,7 +48,7 @@ RECOVERY_GUIDE: Final = "docs/operations/disaster-recovery.md"
 class _Result(NamedTuple):
     restored: Restored
     origin: Summary  # the timeline from which the state was restored
-    former_members: list[Member]
+    former_members: list[MemberRecord]
     notes: list[str]  # what is left for the operator to do
 
 
@@ -114,7 +114,7 @@ class _LatestState:
         self._config = config
         self._catalog = catalog
         self._origin = origin
-        self.former_members: list[Member] = []
+        self.former_members: list[MemberRecord] = []
 
     async def rebuild(self, folder: Path) -> list[str]:
         """Create the store in `folder`, and log its warnings. Its other notes are for a manual restore."""
@@ -131,7 +131,7 @@ class _LatestState:
 
 
 async def _check_survivors(
-    config: ServerConfig, former_members: list[Member], restored_cluster: int, channel_factory: ChannelFactory
+    config: ServerConfig, former_members: list[MemberRecord], restored_cluster: int, channel_factory: ChannelFactory
 ) -> None:
     """Raise RestoreError if a former member still has data, or if unreachable members could form a majority."""
     initial_urls_by_name = dict(config.initial_cluster)

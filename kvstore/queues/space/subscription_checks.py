@@ -147,13 +147,13 @@ def _ordered_removals(lost: list[Delivery]) -> list[_Removal]:
     in_front = [delivery for delivery in newest_first if not delivery.is_behind]
     behind_by_key = Counter([delivery.order for delivery in behind])  # the field `order` identifies the key
 
-    cancellations = [_Removal(task_id=delivery.item, cost=1) for delivery in behind]
-    deletions = [_Removal(task_id=delivery.item, cost=1 + behind_by_key[delivery.order]) for delivery in in_front]
+    cancellations = [_Removal(task_id=delivery.task_id, cost=1) for delivery in behind]
+    deletions = [_Removal(task_id=delivery.task_id, cost=1 + behind_by_key[delivery.order]) for delivery in in_front]
     return cancellations + deletions
 
 
 def _revision_of(delivery: Delivery) -> int:
-    task_id = delivery.item
+    task_id = delivery.task_id
     return message_revision(task_id) or 0  # the id of a message always has a revision
 
 

@@ -147,7 +147,7 @@ class TopicBacklogs:
         self._queued = {}
         for name in names:
             async for delivery in queued(self._store, name, budget):
-                task_id = delivery.item
+                task_id = delivery.task_id
                 offset = message_offset(task_id)
                 if offset is None:  # the task is not a message
                     continue

@@ -51,7 +51,7 @@ async def queued_messages(store: MvccStore, name: str, budget: Budget) -> list[Q
     async for delivery in queued(store, name, budget):
         if delivery.task.is_cancelled:
             continue
-        task_id = delivery.item
+        task_id = delivery.task_id
         revision = message_revision(task_id)
         # The queue also has tasks that report gaps. A message can have a copy if it has failed.
         if revision is not None and not has_copy(rows, task_id):
@@ -90,8 +90,8 @@ async def delayed_in_history(
 ) -> AsyncGenerator[StoredMessage, None]:
     """Yield the subscription's messages of these revisions that wait for a retry, and that only the history has."""
     async for delivery in queued(store, name, budget):
-        is_delayed = delivery.at != NO_DELAY and not (is_running(delivery) or delivery.is_behind)
-        if is_delayed and (message := _only_in_history(store, delivery.item, revisions)):
+        is_delayed = delivery.due_time != NO_DELAY and not (is_running(delivery) or delivery.is_behind)
+        if is_delayed and (message := _only_in_history(store, delivery.task_id, revisions)):
             yield message
         await budget.pause_if_spent()
 

@@ -11,7 +11,7 @@ from kvstore.errors import KvError
 from kvstore.pb.peer_pb2 import MemberView
 from kvstore.store.autopilot.leader_priority import LeaderPriority
 from kvstore.store.autopilot.plan import Autopilot, ObservedMember, Plan
-from kvstore.store.membership.changes.soundness import is_suspect
+from kvstore.store.membership.changes.soundness import may_be_corrupt
 from kvstore.store.membership.failure_detector import FailureDetector
 from kvstore.store.membership.leader_calls import LeaderCalls
 from kvstore.store.membership.member_views import query_members
@@ -20,7 +20,7 @@ from kvstore.store.membership.peers import Peers
 from kvstore.store.periodic import seconds_to_beat
 from kvstore.store.replica import Replica
 from kvstore.store.state.cluster.alarms import read_alarms
-from kvstore.store.state.cluster.members import Member
+from kvstore.store.state.cluster.members import MemberRecord
 from raft.types import NO_NODE, NodeId
 
 log = structlog.get_logger(__name__)
@@ -95,7 +95,7 @@ class AutopilotLoop:
         if replica.config.autopilot:
             await self._act(observed)
 
-    def _members_to_query(self, members: list[Member], voter_target: int) -> list[int]:
+    def _members_to_query(self, members: list[MemberRecord], voter_target: int) -> list[int]:
         """Learners are always queried. Voters are queried only if one of them may be demoted or made the leader."""
         has_priorities = any(self._peers.views.priority_of(member.id) for member in members)
         if not voter_target and not has_priorities:
@@ -103,13 +103,13 @@ class AutopilotLoop:
         started = [member.id for member in members if member.name]  # a member gets its name at its first start
         return [member for member in started if self._peers.connected_since(member) is not None]
 
-    def _observe(self, member: Member, match_index: int, view: MemberView | None) -> ObservedMember:
+    def _observe(self, member: MemberRecord, match_index: int, view: MemberView | None) -> ObservedMember:
         """Combine what the leader knows of a member with `view`, which is the member's own report, if there is one."""
         peers = self._peers
         unfit_reason = self._why_unfit(member.id, view)
         if view is None:
             view = MemberView(leader_priority=peers.views.priority_of(member.id), chosen_term=peers.views.chosen_term)
-            view.is_suspect = member.id == self._replica.member_id and peers.is_suspect  # the leader is not queried
+            view.is_suspect = member.id == self._replica.member_id and peers.may_be_corrupt  # the leader is not queried
         else:
             match_index = min(match_index, view.index)
         return ObservedMember(
@@ -121,7 +121,7 @@ class AutopilotLoop:
             is_reached_by_any=self._failure_detector.is_reached(member.id),
             zone=peers.views.zone_of(member.id),
             match_index=match_index,
-            is_suspect=is_suspect(self._replica, member.id, view),
+            may_be_corrupt=may_be_corrupt(self._replica, member.id, view),
             is_disk_nearly_full=view.is_disk_nearly_full,
             vote_after=view.vote_after_ms / 1000,
             serves_as_learner=view.learner_forwards,

@@ -46,7 +46,7 @@ class ObservedMember:
     is_reached_by_any: bool = False  # whether any member reaches it, even if the leader does not
     zone: str = ""  # its failure domain; members of one zone may fail together
     match_index: int  # the index of the last entry of the leader's log that the member has stored and applied
-    is_suspect: bool = False  # whether its data may be corrupt
+    may_be_corrupt: bool = False  # whether its data may be corrupt
     is_disk_nearly_full: bool = False
     vote_after: float = 0.0  # seconds that a learner must keep up to be promoted; 0: no automatic promotion
     serves_as_learner: bool = False  # whether the member would still serve its clients as a learner
@@ -115,7 +115,7 @@ class Autopilot:
         unreachable_since = {}
         for member in members:
             if member.is_connected:
-                is_unsound = member.is_suspect or member.is_disk_nearly_full
+                is_unsound = member.may_be_corrupt or member.is_disk_nearly_full
                 if member.match_index >= self._previous_last_index and not is_unsound:
                     keeping_up_since[member.id] = self.keeping_up_since.get(member.id, now)
             elif not member.is_reached_by_any:
@@ -230,7 +230,7 @@ class Autopilot:
             return "stays a learner: its disk is nearly full"
         if not learner.vote_after:
             return f"stays a learner until `kvctl member promote {learner.id:x}`: automatic promotion is off for it"
-        if learner.is_suspect:
+        if learner.may_be_corrupt:
             return "stays a learner: it is under suspicion of corruption, or is still checking its store"
 
         since = self.keeping_up_since.get(learner.id)

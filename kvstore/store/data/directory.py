@@ -41,7 +41,7 @@ from kvstore.store.data.layout import (
     take_lock,
 )
 from kvstore.store.data.log_and_store import Opener, OpenMember
-from kvstore.store.data.repair import Repair, is_marked_corrupt, is_suspected
+from kvstore.store.data.repair import Repair, is_marked_corrupt, is_marked_doubtful
 from kvstore.store.data.repair import mark as mark_corrupt
 from kvstore.store.data.start_checks import (
     check_empty,
@@ -57,7 +57,7 @@ from kvstore.store.joining.static_join import Joining, JoinRefused, ask_to_join,
 from kvstore.store.membership.leader_calls import ChannelFactory
 from kvstore.store.membership.member_lists import ReportedMembers
 from kvstore.store.membership.rejections import REMOVED_FILE
-from kvstore.store.state.cluster.members import Member, cluster_id
+from kvstore.store.state.cluster.members import MemberRecord, cluster_id
 from kvstore.store.state.mvcc.store import StoreCorrupt, StoreError, StoreOptions
 from raft.errors import RaftError, StorageError
 from raft.storage.file_system import OsFileSystem, sync_data
@@ -79,7 +79,7 @@ class _Start:
     is_bootstrapping: bool = False
 
     @property
-    def first_members(self) -> list[Member]:
+    def first_members(self) -> list[MemberRecord]:
         """The members with which the cluster was bootstrapped."""
         return first_members(self.config) if self.joining is None else self.joining.initial_members
 
@@ -258,7 +258,7 @@ async def _open_healthy(config: ServerConfig, opener: Opener, channel_factory: C
         channel_factory=channel_factory,
         first_log_index=opener.first_log_index,
     )
-    if config.repair_from_peers and is_suspected(config.data_dir) and not is_marked_corrupt(config.data_dir):
+    if config.repair_from_peers and is_marked_doubtful(config.data_dir) and not is_marked_corrupt(config.data_dir):
         await repair.settle_suspicion()
     if is_marked_corrupt(config.data_dir):
         await repair.run()

@@ -26,7 +26,7 @@ from kvstore.store.data.layout import (
     RESTORED_DIRECTORY,
     BootstrapError,
 )
-from kvstore.store.state.cluster.members import Member, member_id
+from kvstore.store.state.cluster.members import MemberRecord, member_id
 
 FORMAT: Final = 1  # the version of member.json and of the directory's layout
 _HEX_FIELDS: Final = ("cluster_id", "member_id", "instance")
@@ -54,10 +54,13 @@ def random_instance() -> int:
     return secrets.randbits(63) | 1  # never 0, which stands for a member that has not started
 
 
-def first_members(config: ServerConfig) -> list[Member]:
+def first_members(config: ServerConfig) -> list[MemberRecord]:
     """The members of --initial-cluster with their ids, in name order."""
     token = config.initial_cluster_token
-    return [Member(id=member_id(list(urls), token), name=name, peer_urls=urls) for name, urls in config.initial_cluster]
+    return [
+        MemberRecord(id=member_id(list(urls), token), name=name, peer_urls=urls)
+        for name, urls in config.initial_cluster
+    ]
 
 
 def read_identity(path: Path) -> Identity | None:

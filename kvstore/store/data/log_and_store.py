@@ -18,7 +18,7 @@ from kvstore.store.data.identity import Identity, write_identity
 from kvstore.store.data.layout import FEATURES_FILE, LOG_DIRECTORY, MEMBER_FILE, BootstrapError
 from kvstore.store.membership.member_lists import ReportedMembers, configuration_of
 from kvstore.store.state.cluster import versions
-from kvstore.store.state.cluster.members import ClusterTable, Member
+from kvstore.store.state.cluster.members import ClusterTable, MemberRecord
 from kvstore.store.state.mvcc.store import MvccStore, StoreOptions
 from kvstore.version import ETCD_VERSION
 from raft.errors import RaftError
@@ -57,7 +57,7 @@ class Opener:
     open_log: Callable[[Path], SegmentedStorage]
     store_options: StoreOptions
     # Only a new directory needs these two fields.
-    first_members: list[Member]  # the members with which the cluster was bootstrapped
+    first_members: list[MemberRecord]  # the members with which the cluster was bootstrapped
     has_history: bool  # whether to write the history's state row, which clusters of earlier versions began without
 
     async def open(self) -> OpenMember:

@@ -34,7 +34,7 @@ from kvstore.store.data.snapshot_writer import FolderWriter
 from kvstore.store.data.witnesses import confirm_copy, correct_group, query_copies, unconfirmed_copy
 from kvstore.store.joining.static_join import query_member_list, reachable_urls
 from kvstore.store.membership.leader_calls import HASH_KV, Ask, ChannelFactory, MemberChannels, query
-from kvstore.store.state.cluster.members import ClusterTable, Member
+from kvstore.store.state.cluster.members import ClusterTable, MemberRecord
 from kvstore.store.state.mvcc.slices import in_thread
 from kvstore.store.state.mvcc.store import MvccStore, StoreCorrupt, StoreOptions
 from raft.snapshot import SnapshotFailed
@@ -43,7 +43,7 @@ from raft.transport.identity import PeerIdentity
 log = structlog.get_logger(__name__)
 
 DAMAGED: Final = "damaged"
-SUSPECT: Final = "suspect"
+DOUBTFUL: Final = "suspect"
 REPAIRED: Final = "repaired"
 HASH_SECONDS: Final = 600.0  # a member may need this long to read all of its data
 RETRY_SECONDS: Final = 2.0
@@ -55,7 +55,7 @@ NO_MAJORITY: Final = KvError(
     "etcdserver: no majority of the members has the same data, so the correct state is unknown; start the members that "
     "are down, or name the good member with `kvctl check --repair --from NAME`",
 )
-SUSPECTED: Final = KvError(
+MAY_BE_CORRUPT: Final = KvError(
     Code.UNAVAILABLE, "kvstore: this member is starting, or has failed to read its store and needs --repair-from-peers"
 )
 
@@ -63,7 +63,7 @@ SUSPECTED: Final = KvError(
 # The marker files
 
 
-def mark(path: Path, reason: str, members: list[Member], *, is_decided: bool = True, source: int = 0) -> None:
+def mark(path: Path, reason: str, members: list[MemberRecord], *, is_decided: bool = True, source: int = 0) -> None:
     """Mark the state in this data directory as corrupt, and record the members that can provide a copy.
 
     If `is_decided` is false, the repair waits for a start with --repair-from-peers. `source` is the member that an
@@ -71,11 +71,11 @@ def mark(path: Path, reason: str, members: list[Member], *, is_decided: bool = T
     """
     urls = [url for member in members for url in member.peer_urls]
     text = json.dumps({"reason": reason, "peer_urls": urls, "source": source}) + "\n"
-    replace_durably(path / (DAMAGED if is_decided else SUSPECT), text)
+    replace_durably(path / (DAMAGED if is_decided else DOUBTFUL), text)
 
 
-def is_suspected(path: Path) -> bool:
-    return (path / SUSPECT).exists()
+def is_marked_doubtful(path: Path) -> bool:
+    return (path / DOUBTFUL).exists()
 
 
 def is_marked_corrupt(path: Path) -> bool:
@@ -101,7 +101,7 @@ def finish_repair(path: Path) -> None:
 
 
 async def majority_with_same_hash(
-    ask: Ask, members: list[Member], own_id: int, *, trusts_copies: bool = False
+    ask: Ask, members: list[MemberRecord], own_id: int, *, trusts_copies: bool = False
 ) -> list[int]:
     """Return other members that have the correct data, the voters first. Raises NO_MAJORITY.
 
@@ -155,12 +155,12 @@ class Repair:
         """Act on a read that failed in an earlier process. A store that is readable now does not wait for a repair."""
         path = self.config.data_dir
         if not await self._is_store_readable():
-            (path / SUSPECT).replace(path / DAMAGED)
-        elif await self._try_repair(json.loads((path / SUSPECT).read_bytes())["peer_urls"]):
-            (path / SUSPECT).replace(path / REPAIRED)
+            (path / DOUBTFUL).replace(path / DAMAGED)
+        elif await self._try_repair(json.loads((path / DOUBTFUL).read_bytes())["peer_urls"]):
+            (path / DOUBTFUL).replace(path / REPAIRED)
         else:
             log.warning("keeping this member's store, all of which can be read now")
-            (path / SUSPECT).unlink()
+            (path / DOUBTFUL).unlink()
         await in_thread(lambda: sync_directory(path))
 
     async def run(self) -> None:
@@ -172,7 +172,7 @@ class Repair:
             await asyncio.sleep(RETRY_SECONDS)
         if marker.get("source"):  # the operator vouches for it
             confirm_copy(path, unconfirmed_copy(path))
-        (path / SUSPECT).unlink(missing_ok=True)
+        (path / DOUBTFUL).unlink(missing_ok=True)
         (path / DAMAGED).replace(path / REPAIRED)
         await in_thread(lambda: sync_directory(path))
 
@@ -197,7 +197,7 @@ class Repair:
             await channels.close()
         return False
 
-    async def _find_sources(self, ask: Ask, members: list[Member]) -> list[int]:
+    async def _find_sources(self, ask: Ask, members: list[MemberRecord]) -> list[int]:
         """Return the members whose state may replace this member's. Raises NO_MAJORITY."""
         own_id = self.identity.node_id
         try:

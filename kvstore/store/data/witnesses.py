@@ -24,14 +24,14 @@ from kvstore.store.data.folders import StateFolders
 from kvstore.store.data.layout import CONFIRMED_FILE
 from kvstore.store.membership.leader_calls import CONFIRM_COPY, Ask, LeaderCalls, parse_request, query
 from kvstore.store.replica import Replica
-from kvstore.store.state.cluster.members import Member
+from kvstore.store.state.cluster.members import MemberRecord
 from kvstore.store.state.mvcc.slices import in_thread
 
 RESPONSE_SECONDS: Final = 10.0
 _NO_COPY: Final = 0
 
 
-def is_majority(witnesses: Collection[int], members: list[Member]) -> bool:
+def is_majority(witnesses: Collection[int], members: list[MemberRecord]) -> bool:
     """Whether the data of these witnesses counts as correct. `members` has all members of the cluster."""
     voters = [member for member in members if not member.is_learner]
     return all(
@@ -39,7 +39,7 @@ def is_majority(witnesses: Collection[int], members: list[Member]) -> bool:
     )
 
 
-def correct_group(hashes: Mapping[int, object], members: list[Member], copies: Collection[int]) -> set[int]:
+def correct_group(hashes: Mapping[int, object], members: list[MemberRecord], copies: Collection[int]) -> set[int]:
     """Return the members whose hash counts as correct. There may be none. The `copies` are no witnesses."""
     for value in hashes.values():
         agreeing = {member for member in hashes if hashes[member] == value}

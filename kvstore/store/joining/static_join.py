@@ -28,7 +28,7 @@ from kvstore.settings.config import ServerConfig
 from kvstore.store.membership.leader_calls import ChannelFactory, ask_members
 from kvstore.store.membership.member_lists import ReportedMembers, check_view
 from kvstore.store.membership.rejections import endpoints_of, lost_data
-from kvstore.store.state.cluster.members import Member
+from kvstore.store.state.cluster.members import MemberRecord
 
 log = structlog.get_logger(__name__)
 
@@ -46,13 +46,13 @@ class Joining:
 
     cluster_id: int
     member_id: int
-    initial_members: list[Member]  # the members that the cluster began with
+    initial_members: list[MemberRecord]  # the members that the cluster began with
     has_history: bool  # whether the stores began with the row schema.HISTORY, which older releases did not write
     reported: ReportedMembers  # the current members, whose addresses this member needs until it has caught up
 
     @classmethod
     def of(cls, view: MemberView, member_id: int) -> Self:
-        initial_members = [Member.of(member) for member in view.first]
+        initial_members = [MemberRecord.of(member) for member in view.first]
         return cls(view.cluster_id, member_id, initial_members, view.has_history_state, ReportedMembers(view))
 
 
@@ -92,7 +92,7 @@ async def query_member_list(
     return ReportedMembers(max(views, key=lambda view: view.index))
 
 
-async def reachable_urls(members: Iterable[Member], channel_factory: ChannelFactory) -> dict[int, str]:
+async def reachable_urls(members: Iterable[MemberRecord], channel_factory: ChannelFactory) -> dict[int, str]:
     """Return a URL at which each member responds, for a process that has no transport to choose one."""
     routes = [(member.id, url) for member in members for url in member.peer_urls]
     views = await asyncio.gather(*[_query_view(url, channel_factory) for _, url in routes])

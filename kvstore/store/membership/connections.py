@@ -10,7 +10,7 @@ import structlog
 from kvstore.store.membership.member_lists import MemberLists
 from kvstore.store.membership.traffic import PeerTraffic
 from kvstore.store.replica import Replica
-from kvstore.store.state.cluster.members import Member
+from kvstore.store.state.cluster.members import MemberRecord
 from raft.transport.grpc import GrpcTransport
 from raft.types import NodeId
 
@@ -22,7 +22,7 @@ LEAVING_ELECTIONS: Final = 2  # election timeouts to wait before closing the str
 class _Leaving(NamedTuple):
     """A removed member, and the monotonic time until which its streams stay open."""
 
-    member: Member
+    member: MemberRecord
     until: float
 
 
@@ -37,14 +37,14 @@ class Connections:
         self.changed_at: dict[NodeId, float] = {}  # when each peer last connected or disconnected, or became known
         self._leaving: dict[NodeId, _Leaving] = {}
 
-    def refresh(self, newly_removed: list[Member]) -> None:
+    def refresh(self, newly_removed: list[MemberRecord]) -> None:
         """Connect to the known members. Call this when they have changed, or if `has_streams_to_close`."""
         now = self._replica.now()
         self.changed_at = {peer: self.changed_at.get(peer, now) for peer in self._lists.known}
         self._keep_streams_to(newly_removed)
         self._update_transport()
 
-    def _keep_streams_to(self, removed: list[Member]) -> None:
+    def _keep_streams_to(self, removed: list[MemberRecord]) -> None:
         """Keep the streams to removed members open briefly, so that the leader can tell them of their removal.
 
         See raft/core/membership.py.

@@ -17,7 +17,7 @@ import structlog
 from kvstore.common.urls import peer_url_problem
 from kvstore.pb.command_pb2 import MemberChange
 from kvstore.pb.peer_pb2 import MemberView
-from kvstore.store.state.cluster.members import ClusterTable, Member
+from kvstore.store.state.cluster.members import ClusterTable, MemberRecord
 from kvstore.store.state.mvcc import schema
 from kvstore.store.state.mvcc.store import MvccStore
 from raft.core.membership import decode_configuration
@@ -29,7 +29,7 @@ log = structlog.get_logger(__name__)
 class Addition(NamedTuple):
     """A member that is being added."""
 
-    member: Member
+    member: MemberRecord
     completed_at: Index | None  # the index of the entry that completes the addition; None until that is in the log
 
     def is_applied(self, applied_index: Index) -> bool:
@@ -46,13 +46,13 @@ class ReportedMembers:
         """Raises ValueError if the view is invalid."""
         check_view(view)
         self.index: Index = view.index
-        self.members = [Member.of(row.member, row.instance) for row in view.members]
+        self.members = [MemberRecord.of(row.member, row.instance) for row in view.members]
         self.removed = list(view.removed)
 
 
 def check_view(view: MemberView) -> None:
     """Raise ValueError unless every member in a peer's list has an id and valid URLs."""
-    members = [Member.of(row.member) for row in view.members]
+    members = [MemberRecord.of(row.member) for row in view.members]
     if not all(member.id and member.peer_urls for member in members):
         raise ValueError("a member without id or URLs")
     for member in members:
@@ -71,10 +71,10 @@ class MemberLists:
         self._store = store
         self._cluster = cluster
         self._cluster_id = cluster_id
-        self.applied: dict[NodeId, Member] = {}
+        self.applied: dict[NodeId, MemberRecord] = {}
         self.pending: list[Addition] = []
         self._reported = reported
-        self.known: dict[NodeId, Member] = {}  # the newer of `applied` and `_reported`, plus `pending`
+        self.known: dict[NodeId, MemberRecord] = {}  # the newer of `applied` and `_reported`, plus `pending`
         self.removed: set[NodeId] = set()
         self.lenders: set[NodeId] = set()
 
@@ -140,12 +140,12 @@ class MemberLists:
         return True
 
 
-def _member_added_by(context: bytes) -> Member | None:
+def _member_added_by(context: bytes) -> MemberRecord | None:
     """The context of a configuration is the encoded MemberChange that caused it, if any."""
     if not context:
         return None
     change = MemberChange.FromString(context)
-    return Member.of(change.member) if change.op == MemberChange.ADD else None
+    return MemberRecord.of(change.member) if change.op == MemberChange.ADD else None
 
 
 def configuration_of(store: MvccStore) -> tuple[Configuration, bytes]:
@@ -165,7 +165,7 @@ def lenders_of(store: MvccStore) -> set[NodeId]:
     return set(MemberChange.FromString(context).lenders)
 
 
-def _with_raft_role(member: Member, configuration: Configuration) -> Member:
+def _with_raft_role(member: MemberRecord, configuration: Configuration) -> MemberRecord:
     """Return the member, marked as a learner if Raft's configuration lists it as one.
 
     This corrects the member rows of older releases, which did not record demotions.

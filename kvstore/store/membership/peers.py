@@ -23,7 +23,7 @@ from kvstore.store.membership.rejections import Rejections
 from kvstore.store.membership.traffic import PeerTraffic
 from kvstore.store.membership.view_exchange import ViewExchange
 from kvstore.store.replica import Replica
-from kvstore.store.state.cluster.members import Member
+from kvstore.store.state.cluster.members import MemberRecord
 from kvstore.store.state.mvcc import schema
 from kvstore.version import ETCD_VERSION
 from raft.transport.grpc import GrpcTransport
@@ -61,31 +61,31 @@ class Peers:
         self._shared_names: dict[str, list[str]] = {}  # the ids of the members of each name that is not unique
         # The server sets these two, and `view` tells the peers.
         self.is_stopping = False
-        self.is_suspect = True
+        self.may_be_corrupt = True
         self.refresh()
 
     # The table
 
-    def table(self) -> list[Member]:
+    def table(self) -> list[MemberRecord]:
         """The members in the applied state, by id. The objects stay the same until the table changes."""
         return list(self._lists.applied.values())
 
-    def row(self, node_id: NodeId) -> Member | None:
+    def row(self, node_id: NodeId) -> MemberRecord | None:
         """Look up a member in the applied state only."""
         return self._lists.applied.get(node_id)
 
     @property
-    def own(self) -> Member | None:
+    def own(self) -> MemberRecord | None:
         """This member's row. None before it has applied its own addition, and after its removal."""
         return self._lists.applied.get(self._replica.member_id)
 
-    def voters(self) -> list[Member]:
+    def voters(self) -> list[MemberRecord]:
         return [member for member in self._lists.applied.values() if not member.is_learner]
 
-    def learners(self) -> list[Member]:
+    def learners(self) -> list[MemberRecord]:
         return [member for member in self._lists.applied.values() if member.is_learner]
 
-    def member_at(self, peer_urls: list[str]) -> Member | None:
+    def member_at(self, peer_urls: list[str]) -> MemberRecord | None:
         """Return the member that has any of these URLs."""
         for member in self._lists.applied.values():
             if not set(peer_urls).isdisjoint(member.peer_urls):
@@ -98,12 +98,12 @@ class Peers:
         """Whether a configuration in the local log, possibly not committed yet, adds this node."""
         return any(addition.member.id == node_id for addition in self._lists.pending)
 
-    def table_and_pending(self) -> list[Member]:
+    def table_and_pending(self) -> list[MemberRecord]:
         """The members in the applied state and those being added, which may already be starting."""
         pending = {addition.member.id: addition.member for addition in self._lists.pending}
         return list((pending | self._lists.applied).values())
 
-    def listed(self) -> list[Member]:
+    def listed(self) -> list[MemberRecord]:
         """The members as clients see them, by id.
 
         A cluster with one voter also lists the members being added, because adding a second voter commits only after
@@ -114,7 +114,7 @@ class Peers:
 
     # All known members
 
-    def known(self) -> list[Member]:
+    def known(self) -> list[MemberRecord]:
         return sorted(self._lists.known.values(), key=lambda member: member.id)
 
     @property
@@ -128,7 +128,7 @@ class Peers:
         """Whether this member has not yet applied the entry that added it. It may then lack all keys and users."""
         return not self._replica.published.is_set() and self.own is None
 
-    def known_member(self, node_id: NodeId) -> Member | None:
+    def known_member(self, node_id: NodeId) -> MemberRecord | None:
         return self._lists.known.get(node_id)
 
     def name_of(self, node_id: NodeId) -> str:
@@ -213,7 +213,7 @@ class Peers:
             learner_forwards=self.forwards_as_learner,
             leader_priority=config.leader_priority,
             is_stopping=self.is_stopping,
-            is_suspect=self.is_suspect,
+            is_suspect=self.may_be_corrupt,
             is_disk_nearly_full=is_disk_nearly_full(config.data_dir),
             lacks_majority=not self.reaches_majority(),
             chosen_term=self.views.chosen_term,

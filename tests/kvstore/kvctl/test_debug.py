@@ -13,7 +13,7 @@ from kvstore.pb.rpc_pb2 import Member as MemberMessage
 from kvstore.pb.tasks_pb2 import JournalEntry, Task, TaskCompleteRequest, TaskHeader
 from kvstore.queues.state.tasks.tasks import Tasks
 from kvstore.store.state.applier import Applier
-from kvstore.store.state.cluster.members import ClusterTable, Member
+from kvstore.store.state.cluster.members import ClusterTable, MemberRecord
 from kvstore.store.state.mvcc.store import MvccStore
 from raft.core.membership import encode_configuration
 from raft.storage.segmented import SegmentedStorage
@@ -55,7 +55,7 @@ def data(tmp_path: Path) -> Path:
 
 async def make_state(data: Path) -> None:
     store = MvccStore.open(data / "state")
-    ClusterTable(store).bootstrap([Member(id=0xA1, name="a", peer_urls=("http://10.0.0.1:2380",))])
+    ClusterTable(store).bootstrap([MemberRecord(id=0xA1, name="a", peer_urls=("http://10.0.0.1:2380",))])
     await Applier(store, Tasks(store), 7, 1, Sinks()).apply(
         [entry(1, 1, [put(b"config/a", b"s3cret"), put(b"other", b"x" * 9)]), entry(2, 3, [put(b"config/a", b"new")])]
     )

@@ -25,7 +25,7 @@ class Members:
         self.failures = 0
         self._calls: dict[int, Any] = {member: SimpleNamespace(methods={}, ask=self._ask) for member in states}
         voters = [SimpleNamespace(id=member, is_learner=False) for member in states]
-        peers: Any = SimpleNamespace(table=lambda: voters, is_suspect=False)
+        peers: Any = SimpleNamespace(table=lambda: voters, may_be_corrupt=False)
         replicas: Any = {
             member: SimpleNamespace(member_id=member, store=one.store, now=float) for member, one in states.items()
         }

@@ -54,7 +54,7 @@ async def test_newer_task_hash_request_cancels_the_older_one(tmp_path: Path, mon
 
     monkeypatch.setattr(task_hashes, "hash_tasks", slow)
     async with RunningMember(tmp_path / "state") as member:
-        hashes = TaskHashes(member.server.replica, SimpleNamespace(methods={}), SimpleNamespace(is_suspect=False))  # type: ignore[arg-type]
+        hashes = TaskHashes(member.server.replica, SimpleNamespace(methods={}), SimpleNamespace(may_be_corrupt=False))  # type: ignore[arg-type]
         hashes.marked(1)
         waiting = asyncio.create_task(hashes.own(1))
         await asyncio.sleep(0)

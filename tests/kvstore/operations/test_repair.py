@@ -10,7 +10,7 @@ from kvstore.errors import TIMEOUT, KvError
 from kvstore.pb.rpc_pb2 import HashKVResponse
 from kvstore.store.data.repair import NO_MAJORITY, Repair
 from kvstore.store.membership.leader_calls import CONFIRM_COPY
-from kvstore.store.state.cluster.members import Member
+from kvstore.store.state.cluster.members import MemberRecord
 from tests.kvstore.store.data.snapshot_support import Side
 
 OWN = 9
@@ -42,7 +42,7 @@ async def sources(side: Side, voters: list[int], hashes: dict[int, int | None]) 
         channel_factory=None,
         first_log_index=None,
     )
-    members = [Member(id=member, peer_urls=(), is_learner=member not in voters) for member in [*hashes, OWN]]
+    members = [MemberRecord(id=member, peer_urls=(), is_learner=member not in voters) for member in [*hashes, OWN]]
     try:
         return await repair._find_sources(ask, members)
     except KvError as error:

@@ -140,7 +140,7 @@ class RandomTasks:
         if not running:
             return
         token = self.rng.choice(sorted(running))
-        id_ = running[token].item
+        id_ = running[token].task_id
         failures: list[dict[str, Any]] = [{}, {"is_final": True}, {"is_released": True}, {"is_unfit": True}]
         is_run = read_head(TaskRows(self.server.store), id_) is not None
         if is_run and not running[token].task.is_cancelled:

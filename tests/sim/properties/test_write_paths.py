@@ -70,7 +70,7 @@ def in_submission(op, _):
 
 def in_completion(op, attempts):
     attempt = attempts.pop()
-    return TaskCommand(complete={"id": attempt.item, "token": attempt.number, **txn_field(txn.txn(then=[op]))})
+    return TaskCommand(complete={"id": attempt.task_id, "token": attempt.number, **txn_field(txn.txn(then=[op]))})
 
 
 def in_append(op, attempts):
@@ -157,11 +157,11 @@ async def test_shortcuts_give_the_same_result_as_the_general_path(tmp_path, monk
     def alone_or_task(op, attempts):
         """Some requests submit or complete a task. Its id may be taken in either queue, and its attempt stale."""
         attempt = attempts.pop()
-        rng = Random(f"{seed} {attempt.item}")
+        rng = Random(f"{seed} {attempt.task_id}")
         if rng.random() < 0.1:
-            return TaskCommand(complete={"id": attempt.item, "token": attempt.number + (rng.random() < 0.1)})
+            return TaskCommand(complete={"id": attempt.task_id, "token": attempt.number + (rng.random() < 0.1)})
         if rng.random() < 0.2:
-            id_ = rng.choice([attempt.item, f"new {rng.randrange(9)}", f"new {attempt.item}"])
+            id_ = rng.choice([attempt.task_id, f"new {rng.randrange(9)}", f"new {attempt.task_id}"])
             return TaskCommand(submit={"tasks": [Task(id=id_, queue=rng.choice("wx"))]})
         return alone(op, attempts)
 
@@ -184,7 +184,7 @@ async def test_a_step_without_writes_has_the_same_result_on_the_general_path(tmp
         entry = {"kind": JournalEntry.STEP, "key": str(rng.randrange(9))}
         wanted = {"entry": entry, "is_status": rng.random() < 0.2, "received_signals": rng.randrange(2)}
         token = attempt.number + (rng.random() < 0.1)
-        return TaskCommand(complete={"id": attempt.item, "token": token, "checkpoint": wanted})
+        return TaskCommand(complete={"id": attempt.task_id, "token": token, "checkpoint": wanted})
 
     def run_in(path):
         rng.seed(1)

@@ -135,7 +135,7 @@ class Lifecycle(TaskStore):
         # `delivery.task` holds the task's options. Most tasks have none, and `has_options` spares them slow reads.
         options = delivery.task
         has_options = delivery.HasField("task")
-        id_ = delivery.item
+        id_ = delivery.task_id
         queue = delivery.queue
         is_message = is_subscription(queue)
         # A consumer group's message has a fixed retention, unless it becomes a dead letter.

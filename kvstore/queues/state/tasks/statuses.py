@@ -70,7 +70,7 @@ def _active_status(task: Task, delivery: Delivery, clock_offset: int) -> TaskSta
         worker=delivery.holder,
         progress=delivery.task.progress,
         error=delivery.task.error,
-        time_ms=_unix_ms(delivery.at, clock_offset),
+        time_ms=_unix_ms(delivery.due_time, clock_offset),
         submitted_ms=_unix_ms(task.submitted, clock_offset),
         started_ms=_unix_ms(delivery.started, clock_offset) if has_start_time else 0,
         is_suspended=delivery.task.is_suspended,
@@ -82,7 +82,7 @@ def _active_state(delivery: Delivery) -> "TaskState.ValueType":
         return TaskState.RUNNING
     if delivery.is_behind:  # it waits for an earlier task with its ordering key
         return TaskState.WAITING
-    return TaskState.WAITING if delivery.at == NO_DELAY else TaskState.DELAYED
+    return TaskState.WAITING if delivery.due_time == NO_DELAY else TaskState.DELAYED
 
 
 def _blocked_status(rows: TaskRows, id_: str, task: Task, clock_offset: int) -> TaskStatus:

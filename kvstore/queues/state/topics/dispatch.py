@@ -104,7 +104,7 @@ def _create_messages(lifecycle: Lifecycle, command: TasksFeed, template: Task, n
         if batch:  # these come first, so that the queue keeps the order of the changes
             enqueue_new(ledger, queue, batch, run_timeout_ms, now)
             batch = []
-        delivery = Delivery(queue=queue, item=id_, hold_ms=run_timeout_ms, order=ordering_key, at=now)
+        delivery = Delivery(queue=queue, task_id=id_, run_timeout_ms=run_timeout_ms, order=ordering_key, due_time=now)
         enqueue_in_order(ledger, delivery, now)
 
     enqueue_new(ledger, queue, batch, run_timeout_ms, now)

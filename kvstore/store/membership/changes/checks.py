@@ -31,7 +31,7 @@ from kvstore.errors import (
 from kvstore.pb import rpc_pb2
 from kvstore.store.membership.peers import Peers
 from kvstore.store.replica import Replica
-from kvstore.store.state.cluster.members import Member
+from kvstore.store.state.cluster.members import MemberRecord
 
 log = structlog.get_logger(__name__)
 
@@ -96,7 +96,7 @@ class ChangeChecks:
         if [voter.id for voter in voters] == [removed_id]:
             raise NOT_ENOUGH_STARTED.fresh()  # even without strict checks: no voter would be left
 
-    def _check_quorum_after_remove(self, removed_id: int, voters: list[Member]) -> None:
+    def _check_quorum_after_remove(self, removed_id: int, voters: list[MemberRecord]) -> None:
         others = [voter for voter in voters if voter.id != removed_id]
         if _count_started(others) < _quorum(len(others)):
             _reject("too few started members would remain", NOT_ENOUGH_STARTED)
@@ -147,7 +147,7 @@ class ChangeChecks:
                 count += 1
         return count
 
-    def _voters_with_pending(self) -> list[Member]:
+    def _voters_with_pending(self) -> list[MemberRecord]:
         """Return the voters, including those being added, since Raft already counts them."""
         return [member for member in self._peers.table_and_pending() if not member.is_learner]
 
@@ -156,7 +156,7 @@ def _quorum(voters: int) -> int:
     return voters // 2 + 1
 
 
-def _count_started(members: list[Member]) -> int:
+def _count_started(members: list[MemberRecord]) -> int:
     """Count the members that have published their names, which an added member does at its first start."""
     return len([member for member in members if member.name])
 

@@ -16,7 +16,7 @@ from kvstore.store.membership.failure_detector import FailureDetector
 from kvstore.store.membership.peers import Peers
 from kvstore.store.membership.rejections import endpoints_of
 from kvstore.store.replica import Replica
-from kvstore.store.state.cluster.members import Member, invited_id, member_id, token_hash
+from kvstore.store.state.cluster.members import MemberRecord, invited_id, member_id, token_hash
 
 # Maximum number of learners when a member joins with --join. Adding a learner by hand is subject to etcd's limit, for
 # compatibility. Raft itself needs no limit, and sends a snapshot to only one learner at a time.
@@ -61,7 +61,7 @@ class LearnerJoins:
             new_id = new_member_id(self._replica, peer_urls)
         await self._make_room()
 
-        learner = Member(id=new_id, peer_urls=tuple(peer_urls), is_learner=True)
+        learner = MemberRecord(id=new_id, peer_urls=tuple(peer_urls), is_learner=True)
         await self._reconfigurer.commit(MemberChange(op=MemberChange.ADD, member=learner.message()), learners=(new_id,))
         return new_id
 
@@ -101,7 +101,7 @@ class LearnerJoins:
             raise TOO_MANY_LEARNERS.fresh()
         return min(links, key=lambda link: (link.since, link.member)).member
 
-    def _check_repeated_join(self, existing: Member, peer_urls: list[str], token: str) -> None:
+    def _check_repeated_join(self, existing: MemberRecord, peer_urls: list[str], token: str) -> None:
         """Refuse a join under a known member's id, unless that member is a learner that has never had any data.
 
         Such a learner has acknowledged nothing, so its id is safe to reuse.
@@ -122,7 +122,7 @@ class LearnerJoins:
                 f"`kvctl member remove {existing.id:x}`, then start it again",
             )
 
-    def _urls_taken_error(self, existing: Member) -> KvError:
+    def _urls_taken_error(self, existing: MemberRecord) -> KvError:
         what = f"{existing.name or 'a member'} ({existing.id:x}) has these peer URLs"
         remove = f"kvctl member remove {existing.id:x}{endpoints_of(self._replica.config.advertise_client_urls)}"
         return KvError(

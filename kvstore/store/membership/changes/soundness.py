@@ -28,7 +28,7 @@ FRESH_ENTRY_SECONDS: Final = 2.0
 POLL_SECONDS: Final = 0.05
 
 
-def is_suspect(replica: Replica, member: int, view: MemberView) -> bool:
+def may_be_corrupt(replica: Replica, member: int, view: MemberView) -> bool:
     """Whether the member's data may be corrupt. An alarm that names no member casts suspicion on all of them."""
     return view.is_suspect or not corrupt_members(replica.store).isdisjoint((member, NO_NODE))
 
@@ -67,7 +67,7 @@ class Soundness:
                 return "does not respond"
             if view.is_stopping:
                 return "is stopping"
-            if is_suspect(self._replica, member, view):
+            if may_be_corrupt(self._replica, member, view):
                 return "is under suspicion of corruption"
             if view.is_disk_nearly_full:
                 return "has a nearly full disk"

@@ -26,7 +26,7 @@ from kvstore.store.state.cluster.members import (
     REMOVED,
     TIMELINE,
     VOTERS,
-    Member,
+    MemberRecord,
     decode_member,
     encode_member,
     member_key,
@@ -100,7 +100,7 @@ def apply_configuration(group: WriteGroup, data: bytes, context: bytes, joint: b
     save_first_members(group, members)
     key = member_key(change.member.ID)
     if change.op == MemberChange.ADD:
-        group.put_cluster_row(key, encode_member(Member.of(change.member)))
+        group.put_cluster_row(key, encode_member(MemberRecord.of(change.member)))
     elif change.op == MemberChange.PROMOTE:
         if change.member.ID in members:  # an earlier release could commit the promotion of a removed member
             group.put_cluster_row(key, encode_member(replace(members[change.member.ID], is_learner=False)))

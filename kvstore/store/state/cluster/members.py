@@ -45,7 +45,7 @@ OTHER_INSTANCE: Final = KvError(
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Member:
+class MemberRecord:
     id: int
     peer_urls: tuple[str, ...]
     name: str = ""  # empty until the member has started
@@ -64,8 +64,8 @@ class Member:
         )
 
     @staticmethod
-    def of(message: rpc_pb2.Member, instance: int = 0) -> "Member":
-        return Member(
+    def of(message: rpc_pb2.Member, instance: int = 0) -> "MemberRecord":
+        return MemberRecord(
             id=message.ID,
             name=message.name,
             peer_urls=tuple(message.peerURLs),
@@ -100,19 +100,19 @@ def member_key(id_: int) -> bytes:
     return _MEMBERS + schema.pack_u64(id_)
 
 
-def encode_member(member: Member) -> bytes:
+def encode_member(member: MemberRecord) -> bytes:
     return schema.pack_u64(member.instance) + member.message().SerializeToString(deterministic=True)
 
 
-def decode_member(value: bytes) -> Member:
+def decode_member(value: bytes) -> MemberRecord:
     message = rpc_pb2.Member.FromString(value[_INSTANCE_BYTES:])
     instance = schema.unpack_u64(value[:_INSTANCE_BYTES])
-    return Member.of(message, instance)
+    return MemberRecord.of(message, instance)
 
 
-def _without_later_fields(members: list[Member]) -> list[Member]:
+def _without_later_fields(members: list[MemberRecord]) -> list[MemberRecord]:
     """Return the members as `bootstrap` wrote them, without the fields that log entries set later."""
-    return [Member(id=member.id, name=member.name, peer_urls=member.peer_urls) for member in members]
+    return [MemberRecord(id=member.id, name=member.name, peer_urls=member.peer_urls) for member in members]
 
 
 class ClusterTable:
@@ -135,7 +135,7 @@ class ClusterTable:
         """
         return self._store.epoch.origin or self.cluster_id
 
-    def members(self) -> list[Member]:
+    def members(self) -> list[MemberRecord]:
         """All members, by id."""
         rows = self._store.scan(_MEMBERS, _MEMBERS_END).rest()
         try:
@@ -166,18 +166,18 @@ class ClusterTable:
         """Return the encoded lineage (ancestor timelines) after a restore or --force-new-cluster, or ""."""
         return (self._store.get(_LINEAGE) or b"").decode(errors="replace")
 
-    def first(self) -> list[Member]:
+    def first(self) -> list[MemberRecord]:
         """The members that the cluster began with."""
         value = self._store.get(_FIRST_MEMBERS)
         if value is None:
             return _without_later_fields(self.members())
-        return [Member.of(message) for message in rpc_pb2.MemberListResponse.FromString(value).members]
+        return [MemberRecord.of(message) for message in rpc_pb2.MemberListResponse.FromString(value).members]
 
-    def member(self, id_: int) -> Member | None:
+    def member(self, id_: int) -> MemberRecord | None:
         value = self._store.get(member_key(id_))
         return None if value is None else decode_member(value)
 
-    def bootstrap(self, members: list[Member], *, has_history: bool = True) -> None:
+    def bootstrap(self, members: list[MemberRecord], *, has_history: bool = True) -> None:
         """Write the first rows of a new cluster, the same on every member.
 
         has_history: write a HistoryState. Only clusters that an earlier version bootstrapped lack one.
@@ -201,7 +201,7 @@ class ClusterTable:
 
 
 def replace_members(
-    group: WriteGroup, cluster: int, members: list[Member], lineage: str, *, is_same_cluster: bool
+    group: WriteGroup, cluster: int, members: list[MemberRecord], lineage: str, *, is_same_cluster: bool
 ) -> None:
     """Replace the member list without a log entry. Every member must then start from the resulting store.
 
@@ -231,12 +231,12 @@ def replace_members(
         group.put_cluster_row(member_key(member.id), encode_member(member))
 
 
-def members_by_id(group: WriteGroup) -> dict[int, Member]:
+def members_by_id(group: WriteGroup) -> dict[int, MemberRecord]:
     members = [decode_member(value) for _, value in group.cluster_rows(_MEMBERS, _MEMBERS_END)]
     return {member.id: member for member in members}
 
 
-def save_first_members(group: WriteGroup, members: dict[int, Member]) -> None:
+def save_first_members(group: WriteGroup, members: dict[int, MemberRecord]) -> None:
     """Save the members that the cluster began with, if this is the first change."""
     if group.get_cluster_row(_FIRST_MEMBERS) is None:
         messages = [member.message() for member in _without_later_fields(list(members.values()))]

@@ -4,12 +4,12 @@ from contextlib import aclosing
 from pathlib import Path
 
 from kvstore.operations.backup.etcd.save import SnapshotFiles, blobs
-from kvstore.store.state.cluster.members import ClusterTable, Member
+from kvstore.store.state.cluster.members import ClusterTable, MemberRecord
 from kvstore.store.state.mvcc.store import MvccStore
 
 MEMBERS = [
-    Member(id=0xA1, name="m1", peer_urls=("http://p:1",), client_urls=("http://c:1",)),
-    Member(id=0xB2, peer_urls=("http://p:2", "http://p:3"), is_learner=True),
+    MemberRecord(id=0xA1, name="m1", peer_urls=("http://p:1",), client_urls=("http://c:1",)),
+    MemberRecord(id=0xB2, peer_urls=("http://p:2", "http://p:3"), is_learner=True),
 ]
 
 

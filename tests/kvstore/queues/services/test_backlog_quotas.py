@@ -197,7 +197,7 @@ async def test_rate_limited_acknowledgement_does_not_use_up_an_attempt(
             done = asyncio.create_task(messages.done(message, [txn.put("sent", "")]))
             await until(lambda: sum(server.user_quotas.rate_limited.values()) > refused)
             # Wait until the attempt's run timeout is suspended.
-            await until(lambda: not any(one.at for one in server.tasks.ledger.running.values()))
+            await until(lambda: not any(one.due_time for one in server.tasks.ledger.running.values()))
         await client.remove_user_quota("*")
         assert await done
 

@@ -57,12 +57,12 @@ async def test_reconnect_to_an_existing_group_neither_warns_nor_lists_subscripti
 
 def test_pruned_backlogs_are_removed_in_bounded_steps_one_busy_key_at_a_time() -> None:
     pruned = [
-        Delivery(item=f"mail/1/{10 + number}.{key}", order=b"%d" % key, is_behind=number > 0)
+        Delivery(task_id=f"mail/1/{10 + number}.{key}", order=b"%d" % key, is_behind=number > 0)
         for number in range(600)
         for key in range(8)
     ]
     steps = subscription_checks._steps(pruned)
-    assert sorted([id_ for step in steps for id_ in step]) == sorted([one.item for one in pruned])
+    assert sorted([id_ for step in steps for id_ in step]) == sorted([one.task_id for one in pruned])
     assert max(map(len, steps)) == subscription_checks.ITEMS_MAX
     assert steps[-8:] == [[f"mail/1/10.{key}"] for key in range(8)]
     assert subscription_checks._steps([]) == [[]]

@@ -61,7 +61,7 @@ async def fill(member, client):
         task.waits_for = int(number % 11 == 0)
         task.payload = b"x" * rng.choice([0, 500])
         ids += (await client.tasks.submit([task])).ids
-        held = [(one.item, one.number) for one in member.server.tasks.ledger.running.values()]
+        held = [(one.task_id, one.number) for one in member.server.tasks.ledger.running.values()]
         if held and number % 2:
             await rng.choice([client.tasks.complete, client.tasks.complete, client.tasks.fail])(*rng.choice(held))
         if number % 9 == 0:

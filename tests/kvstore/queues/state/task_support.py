@@ -56,11 +56,11 @@ class Cluster:
         return await self.ask(work=TaskWorkRequest(worker=worker, queues=queues, capacity=capacity))
 
     async def complete(self, delivery: Delivery, **more: object) -> TaskCompleteResponse | KvError:
-        result = await self.ask(complete=TaskCompleteRequest(id=delivery.item, token=delivery.number, **more))
+        result = await self.ask(complete=TaskCompleteRequest(id=delivery.task_id, token=delivery.number, **more))
         return TaskCompleteResponse.FromString(result.body) if isinstance(result, AppliedResult) else result
 
     async def fail(self, delivery: Delivery, **more: object) -> "TaskState.ValueType | KvError":
-        result = await self.ask(fail=TaskFailRequest(id=delivery.item, token=delivery.number, error="oh", **more))
+        result = await self.ask(fail=TaskFailRequest(id=delivery.task_id, token=delivery.number, error="oh", **more))
         return TaskFailResponse.FromString(result.body).state if isinstance(result, AppliedResult) else result
 
     async def wait(self, seconds: float) -> None:
@@ -99,4 +99,6 @@ async def feed_of_two(cluster: Cluster) -> TaskCommand:
 
 
 def ack(*deliveries: Delivery) -> TaskCompleteManyRequest:
-    return TaskCompleteManyRequest(attempts=[{"id": one.item, "token": one.number} for one in deliveries], is_ack=True)
+    return TaskCompleteManyRequest(
+        attempts=[{"id": one.task_id, "token": one.number} for one in deliveries], is_ack=True
+    )

@@ -52,7 +52,7 @@ async def test_only_dead_letters_survive_a_seek(tmp_path: Path, monkeypatch: pyt
     while ledger.queues[MAIL].row.clearing:
         assert left - STEP <= (left := len(unfinished()))
         assert isinstance(await feed(range(2, 3)), KvError)
-        assert isinstance(await cluster.ask(retry={"id": cluster.assigned[0].item}), KvError)
+        assert isinstance(await cluster.ask(retry={"id": cluster.assigned[0].task_id}), KvError)
         ledger.load()
         await cluster.wait(0.2)
     assert (unfinished(), len(cluster.assigned)) == ([], assigned)
@@ -61,7 +61,7 @@ async def test_only_dead_letters_survive_a_seek(tmp_path: Path, monkeypatch: pyt
     assert (row.waiting, row.behind, row.delayed, row.dead, ledger.queues["q"].row.delayed) == (0, 0, 0, 1, 10)
     assert not cluster.state.store.scan(b"ql", b"qm").rest(), "no ordering key waits for a removed message"
     await feed(range(70, 72))
-    assert cluster.assigned[assigned].item.endswith("/70.0")
+    assert cluster.assigned[assigned].task_id.endswith("/70.0")
     cluster.state.close()
 
 

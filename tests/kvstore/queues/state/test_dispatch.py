@@ -22,7 +22,7 @@ async def test_messages_are_stored_as_protobuf_encodes_them_and_assigned_in_orde
     await cluster.ask(feed=TasksFeed(queue=MAIL, id=source.id, after=source.place, changes=changes))
     for at, (delivery, (key, order)) in enumerate(zip(cluster.assigned, keyed, strict=True)):
         task = Task(id=f"mail/{source.id}/{at}.0", queue=MAIL, payload=key, order=order, retries=0, run_timeout_ms=500)
-        assert (delivery.item, delivery.order, delivery.hold_ms) == (task.id, order, 500)
+        assert (delivery.task_id, delivery.order, delivery.run_timeout_ms) == (task.id, order, 500)
         assert TaskRows(cluster.state.store).get(TASKS + task.id.encode()) == task.SerializeToString()
     cluster.state.close()
 

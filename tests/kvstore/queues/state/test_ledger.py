@@ -56,7 +56,7 @@ class Member:
     def end(self, now: int) -> None:
         self.ledger.assign_waiting(now)
         self.ledger.flush()
-        self.assigned += [(one.number, one.item, one.holder) for one in self.ledger.assigned]
+        self.assigned += [(one.number, one.task_id, one.holder) for one in self.ledger.assigned]
         self.ledger.assigned = []
 
 
@@ -78,7 +78,7 @@ STEPS = st.lists(
 def go_on(ledger: Ledger, gone: Delivery, now: int) -> None:
     """Offer the next delivery with the ordering key of `gone`. Every third item is withdrawn, as if cancelled."""
     following = pass_to_successor(ledger, gone) if gone.order else None
-    while following is not None and int(following.item[1:]) % 3 == 0:
+    while following is not None and int(following.task_id[1:]) % 3 == 0:
         ledger.withdraw(following)
         following = pass_to_successor(ledger, following)
     if following is not None:
@@ -89,7 +89,9 @@ def carry_out(ledger: Ledger, step: tuple, now: int, number: int) -> None:
     """Apply one generated step to the ledger."""
     kind = step[0]
     if kind == "offer":
-        delivery = Delivery(queue=step[1], item=f"i{number}", priority=step[2], at=now + (step[3] - 1) * SECOND)
+        delivery = Delivery(
+            queue=step[1], task_id=f"i{number}", priority=step[2], due_time=now + (step[3] - 1) * SECOND
+        )
         delivery.order = step[4] and step[1].encode() + step[4]
         if delivery.order:
             enqueue_in_order(ledger, delivery, now)
@@ -99,13 +101,13 @@ def carry_out(ledger: Ledger, step: tuple, now: int, number: int) -> None:
         register_worker(ledger, step[1], sorted(step[2]), step[3])
     elif kind == "leave" and step[1] in ledger.workers:
         for delivery in remove_worker(ledger, step[1]):
-            delivery.at = 0
+            delivery.due_time = 0
             ledger.enqueue(delivery, now)
     elif kind == "settle" and ledger.running:
         tokens = sorted(ledger.running)
         delivery = ledger.unassign(tokens[step[1] % len(tokens)])
         if step[2]:
-            delivery.at = now + SECOND
+            delivery.due_time = now + SECOND
             ledger.enqueue(delivery, now)
         else:
             go_on(ledger, delivery, now)
@@ -139,9 +141,11 @@ def check(member: Member, now: int) -> None:
     for name, queue in ledger.queues.items():
         behind = [one for one in deliveries if one.queue == name and one.is_behind]
         assert queue.row.behind == len(behind)
-        waiting = [one for one in deliveries if one.queue == name and not (one.holder or one.at or one.is_behind)]
+        waiting = [one for one in deliveries if one.queue == name and not (one.holder or one.due_time or one.is_behind)]
         assert queue.row.waiting == len(waiting)
-        delayed = [one for one in deliveries if one.queue == name and one.at and not (one.holder or one.is_behind)]
+        delayed = [
+            one for one in deliveries if one.queue == name and one.due_time and not (one.holder or one.is_behind)
+        ]
         assert queue.row.delayed == len(delayed)
         assert queue.running == len([one for one in deliveries if one.queue == name and one.holder])
         free = [one for one in ledger.workers.values() if name in one.queues and one.has_room]
@@ -193,7 +197,7 @@ def test_offering_items_in_a_batch_equals_offering_them_one_by_one(seed: int) ->
         starts = random.choice([2, 1000, 1000])
         held = random.choice([5, 1000, 1000])
         items = [f"é{step}.{at}" for at in range(random.randrange(16))]
-        hold_ms = random.choice([0, 500])
+        run_timeout_ms = random.choice([0, 500])
         settled = random.choice([0, 5, 100])
         for member in (together, each):
             ledger = member.begin()
@@ -205,10 +209,10 @@ def test_offering_items_in_a_batch_equals_offering_them_one_by_one(seed: int) ->
                 ledger.unassign(token)
             ledger.assign_waiting(now)
             if member is together:
-                enqueue_new(ledger, "a", items, hold_ms, now)
+                enqueue_new(ledger, "a", items, run_timeout_ms, now)
             else:
                 for item in items:
-                    ledger.enqueue(Delivery(queue="a", item=item, hold_ms=hold_ms), now)
+                    ledger.enqueue(Delivery(queue="a", task_id=item, run_timeout_ms=run_timeout_ms), now)
             member.end(now)
         assert (together.rows, together.assigned) == (each.rows, each.assigned)
         assert together.ledger.running == each.ledger.running
@@ -217,7 +221,7 @@ def test_offering_items_in_a_batch_equals_offering_them_one_by_one(seed: int) ->
 def test_deliveries_are_assigned_by_priority_then_by_age() -> None:
     member = Member(restarts=False)
     for number, priority in enumerate([0, 5, 0, 255, 5]):
-        member.ledger.enqueue(Delivery(queue="q", item=f"i{number}", priority=priority), 1)
+        member.ledger.enqueue(Delivery(queue="q", task_id=f"i{number}", priority=priority), 1)
     register_worker(member.ledger, 1, ["q"], 5)
     member.end(1)
     assert [item for _, item, _ in member.assigned] == ["i3", "i1", "i4", "i0", "i2"]
@@ -228,12 +232,12 @@ def test_assignment_is_round_robin_over_workers_and_queues() -> None:
     for holder in (1, 2, 3):
         register_worker(member.ledger, holder, ["a", "b"], 2)
     for number in range(6):
-        member.ledger.enqueue(Delivery(queue="a", item=f"a{number}"), 1)
+        member.ledger.enqueue(Delivery(queue="a", task_id=f"a{number}"), 1)
     member.end(1)
     assert [holder for _, _, holder in member.assigned] == [1, 2, 3, 1, 2, 3]
     for number in range(3):
-        member.ledger.enqueue(Delivery(queue="a", item=f"x{number}"), 1)
-        member.ledger.enqueue(Delivery(queue="b", item=f"y{number}"), 1)
+        member.ledger.enqueue(Delivery(queue="a", task_id=f"x{number}"), 1)
+        member.ledger.enqueue(Delivery(queue="b", task_id=f"y{number}"), 1)
     member.assigned.clear()
     for token in sorted(member.ledger.running)[:4]:
         member.ledger.unassign(token)
@@ -245,7 +249,7 @@ def test_deliveries_with_one_ordering_key_stay_in_order_through_retries() -> Non
     member = Member(restarts=False)
     register_worker(member.ledger, 1, ["q"], 10)
     for number in range(3):
-        enqueue_in_order(member.ledger, Delivery(queue="q", item=f"i{number}", order=b"ann"), 1)
+        enqueue_in_order(member.ledger, Delivery(queue="q", task_id=f"i{number}", order=b"ann"), 1)
         member.end(1)
     for _ in range(2):
         assert [item for _, item, _ in member.assigned] == ["i0"]
@@ -256,7 +260,7 @@ def test_deliveries_with_one_ordering_key_stay_in_order_through_retries() -> Non
     for expected in ("i0", "i1", "i2"):
         (token,) = member.ledger.running
         delivery = member.ledger.unassign(token)
-        assert delivery.item == expected
+        assert delivery.task_id == expected
         go_on(member.ledger, delivery, 1)
         member.end(1)
     remove_worker(member.ledger, 1)
@@ -269,7 +273,7 @@ def test_rate_limit_allows_a_burst_and_then_spaces_out_starts() -> None:
     member.ledger.edit_queue("q").rate = 4
     register_worker(member.ledger, 1, ["q"], 100)
     for number in range(20):
-        member.ledger.enqueue(Delivery(queue="q", item=f"i{number}"), SECOND)
+        member.ledger.enqueue(Delivery(queue="q", task_id=f"i{number}"), SECOND)
     member.end(SECOND)
     assert len(member.assigned) == 4
     for quarter in range(1, 9):

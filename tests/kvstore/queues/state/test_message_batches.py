@@ -30,11 +30,11 @@ async def cluster(tmp_path, level):
 
 
 def running(cluster):
-    return sorted(cluster.state.applier.queues.ledger.running.values(), key=lambda delivery: delivery.item)
+    return sorted(cluster.state.applier.queues.ledger.running.values(), key=lambda delivery: delivery.task_id)
 
 
 async def commit(cluster, first, *others):
-    acks = [{"id": other.item, "token": other.number} for other in others]
+    acks = [{"id": other.task_id, "token": other.number} for other in others]
     return await cluster.complete(first, acks=acks, txn=put(b"written"))
 
 
@@ -45,7 +45,7 @@ async def test_batch_commits_once_and_releases_the_next_message_of_a_key(cluster
     assert (await commit(cluster, *batch)).repeated
     assert cluster.state.store.current_revision == revision + 1
     [successor] = running(cluster)
-    assert successor.item == batch[-1].next
+    assert successor.task_id == batch[-1].next
 
 
 @pytest.mark.parametrize("position", range(3))
@@ -84,5 +84,5 @@ def test_acks_are_bounded():
 async def test_batch_is_no_repeat_while_another_attempt_has_one_of_its_messages(cluster):
     first, second, _ = running(cluster)
     await cluster.complete(first)
-    earlier_attempt = {"id": second.item, "token": second.number - 1}
+    earlier_attempt = {"id": second.task_id, "token": second.number - 1}
     assert await cluster.complete(first, acks=[earlier_attempt], txn=put(b"written")) == STALE_ATTEMPT

@@ -108,7 +108,7 @@ async def test_a_group_appears_when_its_last_part_is_stored(cluster: Cluster, su
     assert await send(cluster, 4) == TaskSubmitResponse(group="last", repeated=True)
     for delivery in list(cluster.assigned):
         await cluster.complete(delivery)
-    assert [one.item for one in cluster.assigned] == [*"abcde", "last"]
+    assert [one.task_id for one in cluster.assigned] == [*"abcde", "last"]
     await cluster.complete(cluster.assigned[-1])
     await cluster.wait(90_000)
     assert (rows(cluster) & {b"a", b"c", b"t"}, cluster.state.store.task_bytes) == (set(), 0)

@@ -80,7 +80,7 @@ def commands(cluster: Cluster, rng: Random) -> Iterator[dict]:
     yield {"work": work}
     if ledger.running:
         held = ledger.running[rng.choice(sorted(ledger.running))]
-        attempt = {"id": held.item, "token": held.number}
+        attempt = {"id": held.task_id, "token": held.number}
         yield {"complete": attempt}
         yield {"fail": attempt | {"is_released": rng.random() < 0.3, "delay_ms": rng.choice([None, 0, 10**5])}}
         yield {"work": {"starting": [held.number], "is_beat": True}}
@@ -98,7 +98,7 @@ def check_counts(cluster: Cluster) -> None:
     counted: Counter[tuple[str, str]] = Counter()
     for _, value in cluster.state.store.scan(b"qd", b"qe").rest():
         one = Delivery.FromString(value)
-        kind = "running" if one.holder else "behind" if one.is_behind else "delayed" if one.at else "waiting"
+        kind = "running" if one.holder else "behind" if one.is_behind else "delayed" if one.due_time else "waiting"
         counted[one.queue, kind] += 1
     stored: Counter[tuple[str, str]] = Counter()
     for name, queue in cluster.state.applier.queues.ledger.queues.items():

@@ -41,7 +41,7 @@ def edit(id_: str, **options) -> Task:
 
 
 def running(cluster: Cluster) -> dict:
-    return {attempt.item: attempt for attempt in cluster.state.applier.queues.ledger.running.values()}
+    return {attempt.task_id: attempt for attempt in cluster.state.applier.queues.ledger.running.values()}
 
 
 async def set_limit(cluster: Cluster, limit: int) -> None:
@@ -89,16 +89,16 @@ async def random_step(cluster: Cluster, model: Model, rng: Random) -> None:
         case "complete":
             for attempt in rng.sample(attempts, len(attempts) * 2 // 3):
                 await cluster.complete(attempt)
-                model.finish(model.jobs[attempt.item], DONE)
+                model.finish(model.jobs[attempt.task_id], DONE)
         case "fail" if attempts:
             await cluster.fail(attempts[0], is_final=True)
-            model.finish(model.jobs[attempts[0].item], FAILED)
+            model.finish(model.jobs[attempts[0].task_id], FAILED)
         case "retry":
             for attempt in attempts[:2]:
                 delay_ms = rng.choice([0, 1000])
                 await cluster.fail(attempt, delay_ms=delay_ms, is_released=rng.random() < 0.5)
-                model.jobs[attempt.item].due_ms = model.now_ms + delay_ms
-                model.enqueue(model.jobs[attempt.item])
+                model.jobs[attempt.task_id].due_ms = model.now_ms + delay_ms
+                model.enqueue(model.jobs[attempt.task_id])
         case "cancel" if queued:
             job = rng.choice(queued)
             await cluster.ask(cancel={"id": job.task.id})
@@ -127,7 +127,7 @@ async def test_random_requests_follow_the_model(keyed: Cluster, seed: int, monke
         await keyed.work(len(running(keyed)) + free_slots)
         await keyed.work(0)
         expected = [model.start_next() for _ in range(free_slots)]
-        assert [attempt.item for attempt in keyed.assigned] == list(filter(None, expected))
+        assert [attempt.task_id for attempt in keyed.assigned] == list(filter(None, expected))
         for job in model.unfinished():
             status = keyed.status(job.task.id)
             assert (status.state, status.waits_for_key) == (job.state, model.waits_for_key(job))
@@ -160,7 +160,7 @@ async def test_another_key_gets_one_of_the_next_two_slots_behind_100_000_tasks(k
     await keyed.submit(*tasks_of("b", 1))
     for _ in range(3):
         await keyed.complete(keyed.assigned[-1])
-    assert [attempt.item for attempt in keyed.assigned] == ["a0", "a1", "b0", "a2"]
+    assert [attempt.task_id for attempt in keyed.assigned] == ["a0", "a1", "b0", "a2"]
 
 
 async def test_a_suspended_run_counts_for_its_key_and_is_not_replaced(keyed: Cluster) -> None:

@@ -73,7 +73,7 @@ async def test_task_starts_beyond_the_limit_of_one_entry_move_to_later_entries(i
         await isolated.ask(due=TasksDue(queues=queues))
     assert [*running, len(ledger.running)] == [4, 8, 9]
     await isolated.complete(isolated.assigned[0])
-    assert [one.item for one in isolated.assigned] == [str(number) for number in range(10)]
+    assert [one.task_id for one in isolated.assigned] == [str(number) for number in range(10)]
     await isolated.submit(*[Task(id=f"other {number}", queue="other") for number in range(3)])
     await isolated.work(100, worker=6, queues=("other",))
     assert ledger.queues["other"].running == 2
@@ -156,7 +156,7 @@ async def test_invalid_rate_logged_by_an_earlier_version_does_not_break_apply(cl
     await cluster.ask(set_queue={"name": "q", "rate": rate})
     await cluster.submit(Task(id="a", queue="q"), Task(id="b", queue="q"))
     assert isinstance(await cluster.work(2), AppliedResult)
-    assert cluster.assigned[0].item == "a"
+    assert cluster.assigned[0].task_id == "a"
 
 
 async def test_skip_count_logged_by_an_earlier_version_does_not_overflow(cluster) -> None:

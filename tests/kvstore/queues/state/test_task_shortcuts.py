@@ -33,7 +33,7 @@ async def run(path: Path) -> list[object]:
             result = await cluster.ask(submit=TaskSubmitRequest(tasks=[task]))
         else:
             attempt = random.choice(cluster.assigned[-3:])
-            wanted = TaskCompleteRequest(id=attempt.item, token=attempt.number, result=random.choice([b"", b"7"]))
+            wanted = TaskCompleteRequest(id=attempt.task_id, token=attempt.number, result=random.choice([b"", b"7"]))
             result = await cluster.ask(complete=wanted)
         seen.append((result.revision, result.body) if isinstance(result, AppliedResult) else result)
     assert len(cluster.assigned) > 20

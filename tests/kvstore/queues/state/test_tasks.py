@@ -68,7 +68,7 @@ async def test_task_changes_and_their_txn_are_applied_atomically(cluster: Cluste
     assert done.completed
     assert cluster.state.store.get_latest(b"out") is not None
     assert (cluster.status("a").state, cluster.status("a").result) == (TaskState.DONE, b"7")
-    assert [one.item for one in cluster.assigned] == ["a", "c"]
+    assert [one.task_id for one in cluster.assigned] == ["a", "c"]
 
 
 async def test_stale_attempt_cannot_complete_or_fail_a_task(cluster: Cluster) -> None:
@@ -79,7 +79,7 @@ async def test_stale_attempt_cannot_complete_or_fail_a_task(cluster: Cluster) ->
     assert cluster.status("a").error == "the worker is gone"
     await cluster.wait(2)
     first, second = cluster.assigned
-    assert (second.attempt, second.item) == (2, "a")
+    assert (second.attempt, second.task_id) == (2, "a")
     assert first.holder != second.holder
     assert await cluster.complete(first, txn=put(b"twice")) == STALE_ATTEMPT
     assert await cluster.fail(first) == STALE_ATTEMPT
@@ -132,9 +132,9 @@ async def test_delays_start_times_and_timeouts_fire_on_time(cluster: Cluster) ->
     slow = Task(id="slow", queue="q", run_timeout_ms=2000, retries=0)
     at = Task(id="at", queue="q", start_time_ms=104_000)
     await cluster.submit(Task(id="delayed", queue="q", delay_ms=1500), late, slow, at)
-    assert [one.item for one in cluster.assigned] == ["slow"]
+    assert [one.task_id for one in cluster.assigned] == ["slow"]
     await cluster.wait(1.5)
-    assert [one.item for one in cluster.assigned] == ["slow", "delayed"]
+    assert [one.task_id for one in cluster.assigned] == ["slow", "delayed"]
     await cluster.wait(1)
     assert (cluster.status("slow").state, cluster.status("slow").error) == (
         TaskState.FAILED,
@@ -142,7 +142,7 @@ async def test_delays_start_times_and_timeouts_fire_on_time(cluster: Cluster) ->
     )
     await cluster.wait(1.5)
     assert cluster.status("late").state == TaskState.FAILED
-    assert [one.item for one in cluster.assigned] == ["slow", "delayed", "at"]
+    assert [one.task_id for one in cluster.assigned] == ["slow", "delayed", "at"]
 
 
 async def test_retry_resets_the_start_timeout(cluster: Cluster) -> None:
@@ -235,12 +235,12 @@ async def test_final_task_of_a_group_starts_when_all_members_are_done(cluster: C
     await cluster.work(capacity=9)
     assert await cluster.ask(submit=TaskSubmitRequest(tasks=[Task(id="x", queue="q", then="last")])) == NO_GROUP
     await cluster.submit(*group("a", "b"))
-    assert [one.item for one in cluster.assigned] == ["a", "b"]
+    assert [one.task_id for one in cluster.assigned] == ["a", "b"]
     await cluster.complete(cluster.assigned[0])
     await cluster.complete(cluster.assigned[0])
     assert (cluster.status("last").state, cluster.status("last").progress) == (TaskState.BLOCKED, "1/2")
     await cluster.complete(cluster.assigned[1])
-    assert [one.item for one in cluster.assigned] == ["a", "b", "last"]
+    assert [one.task_id for one in cluster.assigned] == ["a", "b", "last"]
     assert await cluster.ask(submit=TaskSubmitRequest(tasks=[Task(id="x", queue="q", then="last")])) == NO_GROUP
 
 
@@ -259,7 +259,7 @@ async def test_dead_lettered_task_fails_its_group_until_it_is_retried(cluster: C
     assert cluster.state.applier.queues.ledger.queues["q"].row.dead == 3
     await cluster.ask(retry=TaskRetryRequest(id="b"))
     for item in ("b", "last", "outer"):
-        assert cluster.assigned[-1].item == item
+        assert cluster.assigned[-1].task_id == item
         await cluster.complete(cluster.assigned[-1])
     assert cluster.state.applier.queues.ledger.queues["q"].row.dead == 0
 
@@ -302,10 +302,10 @@ async def test_schedule_skips_a_run_while_the_previous_run_is_unfinished(cluster
     await cluster.wait(4)
     assert cluster.assigned == []
     await cluster.wait(1)
-    assert [one.item for one in cluster.assigned] == ["tidy@1970-01-01T00:01:45Z"]
+    assert [one.task_id for one in cluster.assigned] == ["tidy@1970-01-01T00:01:45Z"]
     await cluster.wait(10)
     (schedule,) = list_schedules(cluster.state.store, "", 9)
-    assert (schedule.last_id, schedule.skipped) == (cluster.assigned[0].item, 1)
+    assert (schedule.last_id, schedule.skipped) == (cluster.assigned[0].task_id, 1)
     await cluster.complete(cluster.assigned[0])
     await cluster.wait(10)
     assert len(cluster.assigned) == 2
@@ -340,7 +340,7 @@ def a_command(rng: Random, ledger: Ledger, number: int) -> Message:  # noqa: PLR
     """Return a random command that fits the current state of `ledger`."""
     chance, held = rng.random(), sorted(ledger.running)
     token = rng.choice(held) if held else 1
-    item = ledger.running[token].item if held else ""
+    item = ledger.running[token].task_id if held else ""
     if chance < 0.4:
         task = Task(
             id=f"t{number}",
@@ -430,8 +430,8 @@ async def test_tasks_in_a_store_of_an_earlier_version_keep_working(tmp_path: Pat
     assert (store.format, store.current_revision, store.first_revision) == (schema.FORMAT_RETENTION, 7, 3)
     states = {id_: cluster.status(id_).state for id_ in ("running", "waiting", "later")}
     assert states == {"running": TaskState.RUNNING, "waiting": TaskState.WAITING, "later": TaskState.DELAYED}
-    assert isinstance(await cluster.complete(Delivery(item="running", number=3)), TaskCompleteResponse)
-    assert [one.item for one in cluster.assigned] == ["waiting"]
+    assert isinstance(await cluster.complete(Delivery(task_id="running", number=3)), TaskCompleteResponse)
+    assert [one.task_id for one in cluster.assigned] == ["waiting"]
     assert store.format == schema.FORMAT_RETENTION  # the earlier version can still open it
     subscription = Subscription(name="s", key=b"k", range_end=b"l")
     assert isinstance(
@@ -444,7 +444,9 @@ async def test_tasks_in_a_store_of_an_earlier_version_keep_working(tmp_path: Pat
 async def test_acknowledged_messages_leave_no_rows(cluster: Cluster) -> None:
     await cluster.state.apply(await feed_of_two(cluster))
     [first] = cluster.assigned
-    await cluster.state.apply(ack(Delivery(item="other", number=first.number), Delivery(item=first.item, number=99)))
+    await cluster.state.apply(
+        ack(Delivery(task_id="other", number=first.number), Delivery(task_id=first.task_id, number=99))
+    )
     assert cluster.assigned == [first]
     await cluster.state.apply(ack(first, first))
     await cluster.state.apply(ack(first, cluster.assigned[1]))
@@ -466,7 +468,7 @@ async def test_lagging_member_does_not_deliver_an_already_acknowledged_message(
     behind = Cluster(tmp_path / "behind")
     await behind.state.apply(await feed_of_two(behind), ack(*cluster.assigned))
     behind.state.close()
-    assert [one.item.rpartition("/")[2] for one in behind.assigned] == ["3.0"]
+    assert [one.task_id.rpartition("/")[2] for one in behind.assigned] == ["3.0"]
 
 
 async def test_a_command_of_a_newer_version_stops_the_member(cluster: Cluster) -> None:

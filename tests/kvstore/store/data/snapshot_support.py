@@ -9,14 +9,14 @@ from google.protobuf.message import Message
 from kvstore.pb.rpc_pb2 import PutRequest
 from kvstore.store.data.folders import StateFolders
 from kvstore.store.data.snapshots import FolderWriter, Snapshots, configuration_of
-from kvstore.store.state.cluster.members import ClusterTable, Member
+from kvstore.store.state.cluster.members import ClusterTable, MemberRecord
 from kvstore.store.state.mvcc.slices import in_thread
 from kvstore.store.state.mvcc.store import StoreOptions
 from raft.snapshot import ReceivedSnapshot, SnapshotReader
 from raft.types import SnapshotMeta
 from tests.kvstore.store.state.support import MEMBER, State
 
-MEMBERS = [Member(id=number, name=f"m{number}", peer_urls=(f"http://m{number}:2380",)) for number in (5, 6, 7)]
+MEMBERS = [MemberRecord(id=number, name=f"m{number}", peer_urls=(f"http://m{number}:2380",)) for number in (5, 6, 7)]
 
 
 @final

@@ -12,7 +12,7 @@ from kvstore.pb.rpc_pb2 import PutRequest
 from kvstore.settings.config import ServerConfig
 from kvstore.store.requests.proposal import Proposal
 from kvstore.store.state.applier import Result
-from kvstore.store.state.cluster.members import ClusterTable, Member
+from kvstore.store.state.cluster.members import ClusterTable, MemberRecord
 from kvstore.store.state.command import Op
 from kvstore.store.state.mvcc import schema
 from kvstore.store.state.mvcc.store import MvccStore
@@ -20,7 +20,7 @@ from kvstore.store.state.mvcc.store import MvccStore
 CLUSTER = (("a", ("http://127.0.0.1:1",)), ("b", ("http://127.0.0.1:2",)))
 
 
-async def snapshot(path: Path, members: list[Member], member_id: int, boot: int, sequence: int) -> MvccStore:
+async def snapshot(path: Path, members: list[MemberRecord], member_id: int, boot: int, sequence: int) -> MvccStore:
     """Create a store that has applied the requests of `member_id` up to (boot, sequence)."""
     store = MvccStore.open(path)
     ClusterTable(store).bootstrap(members)
@@ -40,7 +40,7 @@ async def test_snapshot_times_out_the_requests_it_covers_and_reloads_the_members
     for number in (1, 2, 3):
         raw = PutRequest(key=b"k").SerializeToString()
         server.replica.propose([Proposal(Op.PUT, raw, lambda result, number=number: answers.update({number: result}))])
-    added = Member(id=77, peer_urls=("http://127.0.0.1:3",), name="c")
+    added = MemberRecord(id=77, peer_urls=("http://127.0.0.1:3",), name="c")
     other = await snapshot(tmp_path / "other", [*member.cluster.members(), added], identity.member_id, identity.boot, 2)
     member.store.swap(other).close()
     assert answers == {1: errors.TIMEOUT, 2: errors.TIMEOUT}

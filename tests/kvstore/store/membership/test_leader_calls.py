@@ -20,7 +20,7 @@ from kvstore.store.membership.leader_calls import (
     Method,
     ask_members,
 )
-from kvstore.store.state.cluster.members import Member
+from kvstore.store.state.cluster.members import MemberRecord
 from raft.transport.grpc import GrpcTransport, PeerIdentity
 from tests.support.ports import free_ports
 
@@ -162,7 +162,7 @@ async def test_process_without_a_transport_takes_the_url_of_the_right_member(mon
         return views.get(url)
 
     monkeypatch.setattr(static_join, "_query_view", view_at)
-    members = [Member(id=2, peer_urls=("silent", *views)), Member(id=3, peer_urls=("down",))]
+    members = [MemberRecord(id=2, peer_urls=("silent", *views)), MemberRecord(id=3, peer_urls=("down",))]
     assert await static_join.reachable_urls(members, make_peer_channel) == {2: "working"}
 
 

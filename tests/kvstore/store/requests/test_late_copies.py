@@ -63,7 +63,7 @@ class Member:
         lease = await self.call("Lease/LeaseGrant", TTL=600)
         work = pb.TaskCommand(work={"worker": lease.ID, "queues": ["q"], "capacity": len(ids)})
         await self.server.replica.propose_one(Op.TASK, work.SerializeToString())
-        return [{"id": attempt.item, "token": token} for token, attempt in self.server.tasks.ledger.running.items()]
+        return [{"id": attempt.task_id, "token": token} for token, attempt in self.server.tasks.ledger.running.items()]
 
     async def subscribe(self) -> dict[str, Any]:
         """Create an ordered subscription, and return the fields of a dead letter for it."""

@@ -35,7 +35,7 @@ from kvstore.store.space.agreement import LimitAgreement
 from kvstore.store.space.alarms import Alarms
 from kvstore.store.space.quota import Quota
 from kvstore.store.state.applier import AppliedResult, Applier, Result
-from kvstore.store.state.cluster.members import Member
+from kvstore.store.state.cluster.members import MemberRecord
 from kvstore.store.state.command import Op, encode_batch, encode_request
 from kvstore.store.state.mvcc.events import RevisionEvents
 from kvstore.store.state.mvcc.history.pruning import Compactor
@@ -162,7 +162,9 @@ class FakeServer:
         self.url = "http://c:1"
         self.cluster = SimpleNamespace(
             origin=1,
-            members=lambda: [Member(id=self.member_id, peer_urls=("http://p:1",), name="m1", client_urls=(self.url,))],
+            members=lambda: [
+                MemberRecord(id=self.member_id, peer_urls=("http://p:1",), name="m1", client_urls=(self.url,))
+            ],
         )
         self.peers: Any = SimpleNamespace(
             listed=self.cluster.members, table=list, known=list, name_of=str, is_connected=bool

@@ -31,7 +31,7 @@ from kvstore.queues.state.tasks.tables.schedules import read_schedule
 from kvstore.queues.state.tasks.timer_rows import SECOND
 from kvstore.queues.state.tasks.totals import bump_tokens
 from kvstore.store.state.cluster.member_changes import TIMELINE
-from kvstore.store.state.cluster.members import ClusterTable, Member
+from kvstore.store.state.cluster.members import ClusterTable, MemberRecord
 from kvstore.store.state.mvcc import entry_cost
 from kvstore.store.state.receipts import OPAQUE
 from kvstore.store.state.txn import net_writes
@@ -56,7 +56,7 @@ async def holds(rule, level):
     with tempfile.TemporaryDirectory() as folder:
         runs = Runs(Path(folder))
         with closing(runs.state):
-            ClusterTable(runs.store).bootstrap([Member(id=1, name="m", peer_urls=("http://m:1",))])
+            ClusterTable(runs.store).bootstrap([MemberRecord(id=1, name="m", peer_urls=("http://m:1",))])
             await runs.must(FeatureLevel(level=level))
             await runs.work(10)
             return await rule(runs)
@@ -313,7 +313,7 @@ async def stalled_attempt_has_no_run_timeout_even_if_its_token_is_not_packed(run
     stalled = encoded(2, bytes([11 << 3, runs.held("a").number]))  # `work.stalled`, as a varint instead of a list
     with patch.object(TaskCommand, "SerializeToString", return_value=beat + stalled):
         await runs.must(TaskCommand())
-    return runs.held("a").at == NO_TIMEOUT
+    return runs.held("a").due_time == NO_TIMEOUT
 
 
 @from_level(1)

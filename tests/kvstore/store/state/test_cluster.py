@@ -7,7 +7,7 @@ import pytest
 from kvstore import errors
 from kvstore.pb.command_pb2 import MemberPublish
 from kvstore.store.state.applier import AppliedResult
-from kvstore.store.state.cluster.members import OTHER_INSTANCE, ClusterTable, Member, cluster_id, member_id
+from kvstore.store.state.cluster.members import OTHER_INSTANCE, ClusterTable, MemberRecord, cluster_id, member_id
 from kvstore.store.state.command import Op, encode_batch, encode_request
 from tests.kvstore.store.state.support import Entry, State
 
@@ -35,7 +35,7 @@ async def test_publish_adds_name_and_client_urls_to_a_bootstrapped_member(tmp_pa
     table = ClusterTable(state.store)
     assert table.cluster_id == 0
     assert table.members() == []
-    members = [Member(id=one, peer_urls=(f"http://{n}:1",)) for n, one in enumerate(ETCD_MEMBERS)]
+    members = [MemberRecord(id=one, peer_urls=(f"http://{n}:1",)) for n, one in enumerate(ETCD_MEMBERS)]
     table.bootstrap(members)
     assert table.cluster_id == ETCD_CLUSTER
     assert table.members() == sorted(members, key=lambda member: member.id)
@@ -57,7 +57,7 @@ async def test_publish_adds_name_and_client_urls_to_a_bootstrapped_member(tmp_pa
     state.close()
     again = State(tmp_path / "s")
     found = ClusterTable(again.store).member(ETCD_MEMBERS[0])
-    assert found == Member(
+    assert found == MemberRecord(
         id=ETCD_MEMBERS[0], peer_urls=("http://0:1",), name="a2", client_urls=("http://c:2",), instance=5
     )
     assert found.message().name == "a2"

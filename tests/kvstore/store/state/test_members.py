@@ -9,7 +9,7 @@ from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.command_pb2 import MemberChange, MemberPublish
 from kvstore.queues.state.tasks.tasks import Tasks
 from kvstore.store.state.applier import CONFIGURATION, AppliedResult, Applier
-from kvstore.store.state.cluster.members import ClusterTable, Member
+from kvstore.store.state.cluster.members import ClusterTable, MemberRecord
 from kvstore.store.state.command import Op, UnknownRequest, encode_batch, encode_request
 from kvstore.store.state.mvcc import schema
 from tests.kvstore.store.state.support import Entry, State, state_hash
@@ -18,7 +18,7 @@ A = 0xA
 B = 0xB
 C = 0xC
 NEW = 0xD
-FIRST = [Member(id=one, name=f"m{one:x}", peer_urls=(f"http://{one:x}:1",)) for one in (A, B, C)]
+FIRST = [MemberRecord(id=one, name=f"m{one:x}", peer_urls=(f"http://{one:x}:1",)) for one in (A, B, C)]
 
 
 def read_configuration(data: bytes) -> tuple[bool, bytes]:
@@ -38,7 +38,7 @@ def added(learner: bool = False) -> pb.Member:
     return pb.Member(ID=NEW, peerURLs=["http://d:1"], isLearner=learner)
 
 
-def make(path: Path, first: list[Member]) -> tuple[State, ClusterTable]:
+def make(path: Path, first: list[MemberRecord]) -> tuple[State, ClusterTable]:
     state = State(path)
     state.applier = Applier(state.store, Tasks(state.store), 7, 1, state.sinks, read_configuration)
     table = ClusterTable(state.store)
@@ -91,7 +91,7 @@ async def test_member_table_ignores_joint_configurations(tmp_path: Path) -> None
     left = {A: False, B: False, NEW: False}
     assert seen == [three, three | learner, three | learner, three | learner, joined, joined, joined, left]
     new = table.member(NEW)
-    assert new == Member(id=NEW, name="d", peer_urls=("http://d:1",), client_urls=("http://d:2",), instance=9)
+    assert new == MemberRecord(id=NEW, name="d", peer_urls=("http://d:1",), client_urls=("http://d:2",), instance=9)
     assert table.removed() == [C]
     assert table.first() == FIRST
     assert state.store.get(schema.META_CONFIGURATION) == history()[-1].data

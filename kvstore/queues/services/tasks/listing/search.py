@@ -123,7 +123,7 @@ class Search:
         positions = []
         for attempt in self._running_attempts:
             if self._queue in (_ANY_QUEUE, attempt.queue):
-                task_id = attempt.item
+                task_id = attempt.task_id
                 index_fields = attempt.listing  # encodes the task's submission time and its selections
                 if selection in index.selections(index_fields) and may_read(attempt.queue):
                     positions.append(index.position(index_fields, task_id))

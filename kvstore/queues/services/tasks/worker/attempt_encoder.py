@@ -45,7 +45,7 @@ class AttemptEncoder:
 
     def encode(self, delivery: Delivery) -> bytes:
         """Encode one item of TaskWorkResponse.attempts by hand, which is three times faster than protobuf."""
-        task_id = delivery.item
+        task_id = delivery.task_id
         fencing_token = delivery.number
         parts = [field(_TASK_TAG, self._tasks.definition(task_id))]  # the task is stored encoded
         parts += [_TOKEN_TAG, varint(fencing_token), _NUMBER_TAG, varint(delivery.attempt)]

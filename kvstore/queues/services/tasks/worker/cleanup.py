@@ -100,7 +100,7 @@ class WorkerCleanup:
             return
         for token, delivery in list(worker.attempts.items()):
             if token > max(last_sent_token, worker.token_before_stream):
-                release = pb.TaskFailRequest(id=delivery.item, token=token, is_released=True)
+                release = pb.TaskFailRequest(id=delivery.task_id, token=token, is_released=True)
                 propose_as_member(self._replica, pb.TaskCommand(fail=release), lambda _: None)
 
     def _propose_close(

@@ -27,7 +27,7 @@ SENDING_SIDE_CLOSED: Final = bad_request("the worker has closed the sending side
 
 
 @final
-class Outbox:
+class AttemptOutbox:
     def __init__(
         self,
         replica: Replica,
@@ -118,6 +118,6 @@ class Outbox:
         if refuse_taking_tasks(store.auth, who, [delivery.queue], self._tasks.ledger) is not None:
             # The subscription now covers keys that this user may not read, so apply would refuse the completion.
             return False
-        task_id = delivery.item
+        task_id = delivery.task_id
         task = read_options(TaskRows(store), task_id)
         return refuse_reading_task(store.auth, who, task, store) is None

@@ -44,9 +44,9 @@ class RefusedTasks:
         for delivery in islice(self._unvisited(), TASKS_MAX):
             if size >= self._response_bytes:
                 break
-            self._last_visited[delivery.queue] = delivery.item, delivery.number
+            self._last_visited[delivery.queue] = delivery.task_id, delivery.number
             if connection.worker_id not in refusers(delivery):
-                definition = self._tasks.definition(delivery.item)
+                definition = self._tasks.definition(delivery.task_id)
                 response.refused.add(token=delivery.number).task.ParseFromString(definition)
                 size += len(definition)
         connection.send(response)
@@ -64,7 +64,7 @@ class RefusedTasks:
             if delivery is None:
                 delivery = next_refused(ledger, queue, worker.id)
                 yield delivery
-            while delivery.item != queue.row.refused_line.last:
+            while delivery.task_id != queue.row.refused_line.last:
                 delivery = find_in_line(ledger, delivery.next)
                 yield delivery
 

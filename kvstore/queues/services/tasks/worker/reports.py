@@ -74,7 +74,7 @@ class AttemptReports:
         attempts = self._connection.attempts
         timed_tokens: set[int] = set()
         for token in tokens:
-            has_deadline = token in attempts and attempts[token].at != 0
+            has_deadline = token in attempts and attempts[token].due_time != 0
             if has_deadline and token not in self._tokens_in_proposal:
                 timed_tokens.add(token)
         if not timed_tokens:
@@ -126,7 +126,7 @@ class AttemptReports:
             if now - last_beat > timeout:
                 self._last_heartbeats[token] = now  # do not propose this again before another timeout has passed
                 error = f"the attempt sent no heartbeat for {timeout:g} s"
-                failure = pb.TaskFailRequest(id=delivery.item, token=token, error=error)
+                failure = pb.TaskFailRequest(id=delivery.task_id, token=token, error=error)
                 self._propose_once(pb.TaskCommand(fail=failure))
                 self._connection.cancel([token])
 

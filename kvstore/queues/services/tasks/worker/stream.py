@@ -24,7 +24,7 @@ from kvstore.pb import tasks_pb2 as pb
 from kvstore.queues.services.tasks.checks import bad_request, check_work
 from kvstore.queues.services.tasks.new_tasks import prepare_limits
 from kvstore.queues.services.tasks.worker.connection import WorkerConnection
-from kvstore.queues.services.tasks.worker.outbox import Outbox
+from kvstore.queues.services.tasks.worker.outbox import AttemptOutbox
 from kvstore.queues.services.tasks.worker.refused import RefusedTasks
 from kvstore.queues.services.tasks.worker.reports import AttemptReports
 from kvstore.queues.services.tasks.worker.subscription_notices import SubscriptionNotices
@@ -60,7 +60,7 @@ class WorkerStream:
         self._reports = AttemptReports(replica, connection)
         self._refused = RefusedTasks(replica, tasks, connection, response_bytes)
         self._notices = SubscriptionNotices(tasks, connection)
-        self.outbox = Outbox(replica, tasks, connection, self._notices, response_bytes)
+        self.outbox = AttemptOutbox(replica, tasks, connection, self._notices, response_bytes)
 
         self._registration = pb.TaskWorkRequest()  # the worker's last registration
         self._had_limited_queue = False  # whether a queue had a rate or concurrency limit at that registration

@@ -127,7 +127,7 @@ def append(
     earlier_attempts = attempt.attempt - 1
     has_used_retries = attempt.excused != earlier_attempts  # an excused attempt does not count against the retries
     has_lost_workers = attempt.losses > 0
-    has_start_timer = attempt.task.late != NO_TIMER  # `late` is the number of the start timeout's timer
+    has_start_timer = attempt.task.start_timer != NO_TIMER
     if has_used_retries or has_lost_workers or has_start_timer:
         _reset_failures(lifecycle, attempt)
     return response
@@ -137,7 +137,7 @@ def _reset_failures(lifecycle: Lifecycle, attempt: Delivery) -> None:
     """Excuse all earlier attempts of a run that has made progress, and cancel its start timeout."""
     attempt.losses = 0
     attempt.excused = attempt.attempt - 1
-    attempt.task.late = NO_TIMER
+    attempt.task.start_timer = NO_TIMER
     lifecycle.ledger.write(attempt)
 
 

@@ -47,7 +47,7 @@ MIXED_BATCH: Final = KvError(Code.INVALID_ARGUMENT, "kvstore: a batch must consi
 def current_attempt(lifecycle: Lifecycle, id_: str, token: int) -> Delivery | None:
     """Return the task's Delivery if `token` is the fencing token of its current attempt, or else None."""
     delivery = lifecycle.ledger.running.get(token)
-    if delivery is None or delivery.item != id_:
+    if delivery is None or delivery.task_id != id_:
         return None
     return delivery
 
@@ -148,7 +148,7 @@ def _finish_acknowledged(lifecycle: Lifecycle, deliveries: dict[int, Delivery], 
     for token, delivery in deliveries.items():
         ledger.unassign(token)
         queue = delivery.queue
-        id_ = delivery.item
+        id_ = delivery.task_id
         ledger.queues[queue].completed += 1
         if not is_subscription(queue):
             lifecycle.finish(delivery, DONE, now)

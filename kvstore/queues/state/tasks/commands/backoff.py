@@ -23,7 +23,7 @@ def retry_or_finish(
     delay_ms: int | None = None,
 ) -> "TaskState.ValueType":
     """Schedule a retry of a failed attempt, or finish the task. Call `Ledger.unassign` for the attempt first."""
-    task = read_options(lifecycle.rows, delivery.item)
+    task = read_options(lifecycle.rows, delivery.task_id)
     if delivery.task.is_cancelled:
         return lifecycle.finish(delivery, CANCELLED, now, error=error)
     lifecycle.ledger.queues[delivery.queue].failed += 1
@@ -34,7 +34,7 @@ def retry_or_finish(
     set_error(lifecycle, delivery, error)
     if delay_ms is None:
         delay_ms = backoff_ms(task, counted_attempts)
-    delivery.at = now + delay_ms * MILLISECOND
+    delivery.due_time = now + delay_ms * MILLISECOND
     lifecycle.ledger.enqueue(delivery, now)
     return DELAYED
 

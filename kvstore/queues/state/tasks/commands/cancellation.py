@@ -70,7 +70,7 @@ def _ask_run_to_stop(lifecycle: Lifecycle, delivery: Delivery, now: int, user: s
 
     Returns False, with nothing changed, if the task is not a workflow run or has not begun.
     """
-    journal = lifecycle.journals.head(delivery.item)
+    journal = lifecycle.journals.head(delivery.task_id)
     if journal is None:
         return False
     has_begun = journal.records != 0 or has_started(delivery)
@@ -83,7 +83,7 @@ def _ask_run_to_stop(lifecycle: Lifecycle, delivery: Delivery, now: int, user: s
         _free_unique_key(lifecycle, delivery, now)
     if not journal.is_cancelled:
         journal.is_cancelled = True
-        append_and_wake(lifecycle, delivery.item, journal, JournalEntry(kind=JournalEntry.CANCEL, user=user), now)
+        append_and_wake(lifecycle, delivery.task_id, journal, JournalEntry(kind=JournalEntry.CANCEL, user=user), now)
     return True
 
 
@@ -96,7 +96,7 @@ def _free_unique_key(lifecycle: Lifecycle, delivery: Delivery, now: int) -> None
             delivery.task.former_unique_key = unique_key
             count_stopping(lifecycle, delivery.queue, unique_key, 1, now)
         lifecycle.ledger.write(delivery)
-        release_unique_key(lifecycle, delivery.queue, unique_key, delivery.item, now)
+        release_unique_key(lifecycle, delivery.queue, unique_key, delivery.task_id, now)
 
 
 def _cancel_unfinished(lifecycle: Lifecycle, delivery: Delivery, now: int, *, is_forced: bool) -> "TaskState.ValueType":
@@ -113,7 +113,7 @@ def _cancel_unfinished(lifecycle: Lifecycle, delivery: Delivery, now: int, *, is
     if delivery.is_behind:
         return CANCELLED
     lifecycle.ask_worker_to_stop(delivery)
-    if is_forced and lifecycle.is_holding_key(delivery.item):  # its worker would wait for a function that may hang
+    if is_forced and lifecycle.is_holding_key(delivery.task_id):  # its worker would wait for a function that may hang
         fencing_token = delivery.number
         return lifecycle.finish(lifecycle.ledger.unassign(fencing_token), CANCELLED, now)
     return RUNNING

@@ -117,10 +117,10 @@ def _next_page(lifecycle: Lifecycle, queue: Queue, limit: int) -> list[Delivery]
 def _remove_delayed(lifecycle: Lifecycle, queue: Queue, page: list[Delivery], now: int) -> None:
     """Remove the queue's delayed messages among a page of the scan, and move the scan past that page."""
     for message in page:
-        task_id = message.item
+        task_id = message.task_id
         queue.row.clearing = task_id + "\0"  # the lowest id after this one
         waits_for_predecessor = message.is_behind
-        is_delayed = message.at != NO_DELAY and not waits_for_predecessor
+        is_delayed = message.due_time != NO_DELAY and not waits_for_predecessor
         if is_delayed and message.queue == queue.name:
             lifecycle.ledger.withdraw(message)
             _delete_message(lifecycle, message, now)
@@ -129,7 +129,7 @@ def _remove_delayed(lifecycle: Lifecycle, queue: Queue, page: list[Delivery], no
 def _delete_message(lifecycle: Lifecycle, message: Delivery, now: int) -> None:
     """Delete a dequeued message. Enqueue the next message with the same ordering key, so that it is cleared too."""
     ledger = lifecycle.ledger
-    task_id = message.item
+    task_id = message.task_id
     definition_bytes = lifecycle.rows.delete_large(TASKS + task_id.encode())
     ledger.totals.bytes -= definition_bytes + TASK_BYTES + message.error_bytes
     delete_copy(lifecycle.rows, ledger, message.queue, task_id)
@@ -140,5 +140,5 @@ def _delete_message(lifecycle: Lifecycle, message: Delivery, now: int) -> None:
         return
     successor = pass_to_successor(ledger, message)
     if successor is not None:
-        successor.at = NO_DELAY
+        successor.due_time = NO_DELAY
         ledger.enqueue(successor, now)

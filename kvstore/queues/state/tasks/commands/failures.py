@@ -6,7 +6,7 @@ suspend   a release by which a workflow run waits for a time, or for a new entry
 cancel    a workflow run finishes as cancelled
 refuse    the task does not fit the worker's code, and goes to the others; a run that none can replay is astray
 
-Each function takes the ledger's record of the task, whose `at` is the earliest start of the next attempt.
+Each function takes the ledger's record of the task, whose `due_time` is the earliest start of the next attempt.
 """
 
 from typing import Final
@@ -85,7 +85,7 @@ def _may_be_refused(lifecycle: Lifecycle, delivery: Delivery) -> bool:
     """Whether the task is a workflow run that some code has begun, and that is still meant to go on."""
     if lifecycle.level < levels.DEPLOYS or delivery.task.is_cancelled:
         return False
-    journal = lifecycle.journals.head(delivery.item)
+    journal = lifecycle.journals.head(delivery.task_id)
     return journal is not None and journal.records != 0
 
 
@@ -109,7 +109,7 @@ def _refuse(lifecycle: Lifecycle, delivery: Delivery, error: str, now: int) -> "
         return _offer_to_others(lifecycle, delivery, error, now)
     if ledger.hand_over(delivery, untried, now):
         return WAITING
-    options = Task(id=delivery.item, backoff_ms=_OFFER_BACKOFF_MS, backoff_max_ms=_OFFER_BACKOFF_MAX_MS)
+    options = Task(id=delivery.task_id, backoff_ms=_OFFER_BACKOFF_MS, backoff_max_ms=_OFFER_BACKOFF_MAX_MS)
     return _release(lifecycle, delivery, error, backoff_ms(options, delivery.task.releases + 1), now)
 
 
@@ -176,11 +176,11 @@ def _release(
 ) -> "TaskState.ValueType":
     """Requeue a task that its worker has released. The attempt does not count against the retries."""
     delivery.attempt -= 1
-    delivery.at = NO_DELAY
+    delivery.due_time = NO_DELAY
     if delay_ms is not None:
         # With a delay, even of 0, the task is put off on purpose, so it records why and how often. Without one, the
         # worker merely hands it back.
-        delivery.at = now + delay_ms * MILLISECOND
+        delivery.due_time = now + delay_ms * MILLISECOND
         set_error(lifecycle, delivery, error)
         delivery.task.releases = min(delivery.task.releases + 1, COUNT_MAX)
     lifecycle.ledger.enqueue(delivery, now)
@@ -195,7 +195,7 @@ def _suspend(
     delivery.attempt = 0
     delivery.excused = 0  # the attempts that did not count against the retries
     delivery.losses = 0  # how often its worker was lost
-    delivery.task.late = NO_TIMER  # the timer of the start timeout
+    delivery.task.start_timer = NO_TIMER
     forget_refusals(delivery)
     if lifecycle.level >= levels.OTHER_WORKERS:
         delivery.task.unfit_signals = suspension.unfit_signals
@@ -208,10 +208,10 @@ def _suspend(
     is_suspended = not has_unread_entries and wake_time > now
     delivery.task.is_suspended = is_suspended
     if is_suspended:
-        delivery.at = wake_time
+        delivery.due_time = wake_time
         delivery.task.progress = suspension.reason[:PROGRESS_LENGTH_MAX]
     else:
-        delivery.at = NO_DELAY
+        delivery.due_time = NO_DELAY
         delivery.task.progress = ""
     lifecycle.ledger.enqueue(delivery, now)
     return DELAYED if is_suspended else WAITING

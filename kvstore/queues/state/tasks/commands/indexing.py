@@ -211,5 +211,5 @@ def _index_unfinished(lifecycle: Lifecycle, delivery: Delivery, listing: bytes) 
     lifecycle.ledger.write(delivery)
     lifecycle.ledger.usage.add(delivery.queue, delivery.error_bytes)
     if not is_running(delivery):  # a running task has no rows in the index
-        state = WAITING if delivery.at == NO_DELAY else DELAYED
-        write_rows(lifecycle.rows, listing, delivery.queue, delivery.item, state, PRESENT)
+        state = WAITING if delivery.due_time == NO_DELAY else DELAYED
+        write_rows(lifecycle.rows, listing, delivery.queue, delivery.task_id, state, PRESENT)

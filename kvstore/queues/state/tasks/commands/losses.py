@@ -43,7 +43,7 @@ def end_lost_attempt(lifecycle: Lifecycle, delivery: Delivery, reports_starts: b
         retry_or_finish(lifecycle, delivery, WORKER_GONE, now)
         return
 
-    task = read_options(lifecycle.rows, delivery.item)
+    task = read_options(lifecycle.rows, delivery.task_id)
     was_suspect = is_suspect(delivery)
     # The worker had to report the start before running this task, and has not reported it.
     if delivery.awaits_start and needs_start(task, was_suspect):
@@ -55,5 +55,5 @@ def end_lost_attempt(lifecycle: Lifecycle, delivery: Delivery, reports_starts: b
         delivery.losses += 1
         delivery.excused += 1  # this attempt uses up no retry
         set_error(lifecycle, delivery, WORKER_GONE)
-    delivery.at = NO_DELAY
+    delivery.due_time = NO_DELAY
     lifecycle.ledger.enqueue(delivery, now)

@@ -216,7 +216,7 @@ def _enforce_start_timeout(lifecycle: Lifecycle, id_: str, fired_timer: int, now
     delivery = lifecycle.ledger.find(id_)
     if delivery is None:
         return
-    current_timer = delivery.task.late
+    current_timer = delivery.task.start_timer
     if fired_timer == current_timer and not has_started(delivery):
         lifecycle.ledger.withdraw(delivery)
         lifecycle.finish(delivery, FAILED, now, error="no worker has taken it in time")

@@ -108,7 +108,7 @@ def _stop_run_timeouts(lifecycle: Lifecycle, tokens: Sequence[int]) -> None:
     for token in tokens:
         delivery = lifecycle.ledger.running.get(token)
         if delivery is not None:
-            delivery.at = NO_TIMEOUT  # `at` is the attempt's deadline
+            delivery.due_time = NO_TIMEOUT  # `due_time` is the attempt's deadline
             lifecycle.ledger.write(delivery)
 
 

@@ -8,9 +8,9 @@ A task waits in a queue until a worker of that queue has spare capacity. Each as
 only the newest token can end the attempt, so a worker that was presumed dead does no harm when it returns. After every
 request, `assign_waiting` assigns all tasks that can be assigned, so workers never poll.
 
-A Delivery is the record of one task. `item` is its id, and `holder` its worker. Two fields depend on its state:
+A Delivery is the record of one task. `holder` is its worker. Two fields depend on its state:
 
-              number                  at
+              number                  due_time
     delayed   its timer's number      the end of the delay
     waiting   its rank in the queue   NO_DELAY
     running   its fencing token       the end of the run timeout
@@ -61,7 +61,7 @@ class Ledger(LedgerState):
     # -- waiting -------------------------------------------------------------------------------------
 
     def enqueue(self, delivery: Delivery, now: int) -> None:
-        """Enqueue the task. It is assigned as soon as a worker has capacity, but not before `delivery.at`."""
+        """Enqueue the task. It is assigned as soon as a worker has capacity, but not before `delivery.due_time`."""
         queue = self.mark_edited(delivery.queue)
         if delivery.is_behind:  # it has waited for an earlier task with its ordering key
             queue.row.behind -= 1
@@ -71,14 +71,14 @@ class Ledger(LedgerState):
         number = self.next_number()
         delivery.number = number
 
-        if delivery.at > now:
+        if delivery.due_time > now:
             queue.row.delayed += 1
-            self.rows.put(timer_row(delivery.at, number), DELIVERY + delivery.item.encode())
-            write_rows(self.rows, delivery.listing, delivery.queue, delivery.item, DELAYED, PRESENT)
+            self.rows.put(timer_row(delivery.due_time, number), DELIVERY + delivery.task_id.encode())
+            write_rows(self.rows, delivery.listing, delivery.queue, delivery.task_id, DELAYED, PRESENT)
             self.write(delivery)
             return
 
-        delivery.at = NO_DELAY
+        delivery.due_time = NO_DELAY
         delivery.since = now  # when it began to wait for a worker
         if delivery.HasField("task") and delivery.task.is_suspended:  # a workflow run wakes up
             delivery.task.is_suspended = False
@@ -100,12 +100,12 @@ class Ledger(LedgerState):
     def enqueue_behind(self, delivery: Delivery, waiting: Delivery) -> None:
         """Enqueue a due task right behind a waiting one of the same key and priority. Neither may have started."""
         queue = self.mark_edited(delivery.queue)
-        delivery.at = NO_DELAY
+        delivery.due_time = NO_DELAY
         delivery.since = waiting.since
         delivery.number = waiting.number
         delivery.generation = waiting.generation + 1
         key = Key(self, queue, delivery.key) if delivery.key else None
-        self._add_waiting(delivery, queue, key, "" if waiting.is_refused else waiting.item)
+        self._add_waiting(delivery, queue, key, "" if waiting.is_refused else waiting.task_id)
 
     def _add_waiting(self, delivery: Delivery, queue: Queue, key: Key | None, behind_id: str = "") -> None:
         if key is None:
@@ -113,7 +113,7 @@ class Ledger(LedgerState):
         else:
             key.add_waiting(delivery, behind_id)
             key.save()
-        write_rows(self.rows, delivery.listing, queue.name, delivery.item, WAITING, PRESENT)
+        write_rows(self.rows, delivery.listing, queue.name, delivery.task_id, WAITING, PRESENT)
         self.write(delivery)
 
     def enqueue_delayed(self, timer: bytes, task_id: str, now: int) -> None:
@@ -121,10 +121,10 @@ class Ledger(LedgerState):
         delivery = self.read(self.rows, task_id)
         if delivery is None or delivery.holder != NO_WORKER:
             return
-        if timer != timer_row(delivery.at, delivery.number):
+        if timer != timer_row(delivery.due_time, delivery.number):
             return  # the task has been enqueued again since the timer was set
         self.mark_edited(delivery.queue).row.delayed -= 1
-        write_rows(self.rows, delivery.listing, delivery.queue, delivery.item, DELAYED, ABSENT)
+        write_rows(self.rows, delivery.listing, delivery.queue, delivery.task_id, DELAYED, ABSENT)
         self.enqueue(delivery, now)
 
     def withdraw(self, delivery: Delivery) -> None:
@@ -132,10 +132,10 @@ class Ledger(LedgerState):
         queue = self.mark_edited(delivery.queue)
         if delivery.is_behind:
             queue.row.behind -= 1
-        elif delivery.at != NO_DELAY:
+        elif delivery.due_time != NO_DELAY:
             queue.row.delayed -= 1
-            self.rows.drop(timer_row(delivery.at, delivery.number))
-            write_rows(self.rows, delivery.listing, delivery.queue, delivery.item, DELAYED, ABSENT)
+            self.rows.drop(timer_row(delivery.due_time, delivery.number))
+            write_rows(self.rows, delivery.listing, delivery.queue, delivery.task_id, DELAYED, ABSENT)
         else:
             if delivery.is_refused:
                 refusals.remove_refused(self, queue, delivery)
@@ -145,8 +145,8 @@ class Ledger(LedgerState):
                 key.save()
             else:
                 queue.remove_waiting(self.rows, delivery)
-            write_rows(self.rows, delivery.listing, delivery.queue, delivery.item, WAITING, ABSENT)
-        self.rows.put(DELIVERIES + delivery.item.encode(), None)
+            write_rows(self.rows, delivery.listing, delivery.queue, delivery.task_id, WAITING, ABSENT)
+        self.rows.put(DELIVERIES + delivery.task_id.encode(), None)
 
     # -- running -------------------------------------------------------------------------------------
 
@@ -250,7 +250,7 @@ class Ledger(LedgerState):
         if queue.row.rate:
             # `next` is the time at which the rate limit allows the next start.
             queue.row.next = max(queue.row.next, now) + queue.interval
-        self.record_assignment(delivery, delivery.SerializeToString(), delivery.item.encode(), token, queue, worker)
+        self.record_assignment(delivery, delivery.SerializeToString(), delivery.task_id.encode(), token, queue, worker)
 
     def record_assignment(
         self, delivery: Delivery, encoded: bytes, task_id: bytes, token: int, queue: Queue, worker: Worker
@@ -276,7 +276,7 @@ class Ledger(LedgerState):
         del worker.attempts[token]
         self.mark_freed(worker)
         self.mark_edited(delivery.queue).running -= 1
-        task_id = delivery.item.encode()
+        task_id = delivery.task_id.encode()
         self.rows.put(RUNNING_TASKS + task_id, None)
         self.rows.put(DELIVERIES + task_id, None)
         return delivery
@@ -298,10 +298,10 @@ class Ledger(LedgerState):
         queue = self.mark_edited(delivery.queue)
         delivery.holder = NO_WORKER
         delivery.awaits_start = False
-        delivery.at = NO_DELAY
+        delivery.due_time = NO_DELAY
         delivery.since = now
         refusals.add_refused(self, queue, delivery, untried)
-        write_rows(self.rows, delivery.listing, queue.name, delivery.item, WAITING, PRESENT)
+        write_rows(self.rows, delivery.listing, queue.name, delivery.task_id, WAITING, PRESENT)
         self.write(delivery)
 
     def _attend_to_refused(self, now: int) -> None:
@@ -323,7 +323,7 @@ class Ledger(LedgerState):
         """Assign the next refused task, or pass it. It has had its turn, so only a higher priority goes before it."""
         delivery = refusals.next_refused(self, queue, worker.id)
         if worker.id in refusals.refusers(delivery):
-            refusals.move_cursor(self, queue, worker.id, delivery.item)
+            refusals.move_cursor(self, queue, worker.id, delivery.task_id)
             self.starts_left -= 1  # there may be more such tasks than one entry can visit
         elif queue.row.waiting and self.first_waiting(queue).priority > delivery.priority:
             self._assign_first(queue, worker, now)
@@ -341,7 +341,7 @@ class Ledger(LedgerState):
             self.starts_left -= 1
             delivery = refusals.next_refused(self, queue, refusals.SWEEP)
             if refusals.has_untried_workers(self, delivery):
-                refusals.move_cursor(self, queue, refusals.SWEEP, delivery.item)
+                refusals.move_cursor(self, queue, refusals.SWEEP, delivery.task_id)
             else:
                 self.withdraw(delivery)
                 self.enqueue(delivery, now)

@@ -4,7 +4,7 @@ Parsing a protobuf is much faster than setting its fields one by one. So the Del
 is put together from encoded fields, of which most are shared:
 
     queue            the same for all tasks
-    item             the task's id
+    task_id          differs for each task
     attempt          always 1
     number           the fencing token
     further fields   the same for all tasks of one worker
@@ -19,7 +19,7 @@ from kvstore.queues.state.tasks.ledger.queue_state import Queue
 from kvstore.store.state.mvcc.encoding import field
 from raft.varint import varint
 
-_ITEM_TAG: Final = b"\x12"  # the protobuf tag of Delivery.item
+_TASK_ID_TAG: Final = b"\x12"  # the protobuf tag of Delivery.task_id
 _FIRST_ATTEMPT: Final = b"\x20\x01"  # Delivery.attempt = 1
 _NUMBER_TAG: Final = b"\x28"  # the protobuf tag of Delivery.number
 
@@ -33,7 +33,7 @@ def enqueue_new(ledger: Ledger, name: str, task_ids: list[str], run_timeout_ms: 
     if can_start_at_once:
         assigned = _assign_new(ledger, queue, task_ids, run_timeout_ms, now)
     for task_id in task_ids[assigned:]:
-        ledger.enqueue(Delivery(queue=name, item=task_id, hold_ms=run_timeout_ms), now)
+        ledger.enqueue(Delivery(queue=name, task_id=task_id, run_timeout_ms=run_timeout_ms), now)
 
 
 def _assign_new(ledger: Ledger, queue: Queue, task_ids: list[str], run_timeout_ms: int, now: int) -> int:
@@ -50,7 +50,7 @@ def _assign_new(ledger: Ledger, queue: Queue, task_ids: list[str], run_timeout_m
         if not ledger.starts_left or not ledger.is_within_running_limit(queue):
             break
         if worker.id not in trailing_fields:
-            trailing = Delivery(hold_ms=run_timeout_ms, since=now)
+            trailing = Delivery(run_timeout_ms=run_timeout_ms, since=now)
             set_worker(trailing, worker, now)
             trailing_fields[worker.id] = trailing.SerializeToString()
 
@@ -61,7 +61,7 @@ def _assign_new(ledger: Ledger, queue: Queue, task_ids: list[str], run_timeout_m
         encoded = b"".join(
             [
                 queue_field,
-                field(_ITEM_TAG, encoded_id),
+                field(_TASK_ID_TAG, encoded_id),
                 _FIRST_ATTEMPT,
                 _NUMBER_TAG,
                 varint(token),

@@ -1,8 +1,8 @@
 """The states of a Delivery, which is the ledger's record of an unfinished task.
 
-`item` is the task's id, and `hold_ms` its run timeout. There is no field for the state, which follows from these:
+There is no field for the state, which follows from these:
 
-               `holder`      `at`                                       `number`
+               `holder`      `due_time`                                 `number`
     waiting    NO_WORKER     NO_DELAY                                   its rank in the queue
     delayed    NO_WORKER     when it becomes ready                      the number of its timer
     running    its worker    when its run timeout ends, or NO_TIMEOUT   its fencing token
@@ -16,8 +16,8 @@ from kvstore.queues.state.tasks.ledger.queue_state import Worker
 from kvstore.queues.state.tasks.timer_rows import MILLISECOND
 
 NO_WORKER: Final = 0  # `holder` of a task that is not running
-NO_DELAY: Final = 0  # `at` of a queued task that may start at once
-NO_TIMEOUT: Final = 0  # `at` of a running task whose run time is not being limited
+NO_DELAY: Final = 0  # `due_time` of a queued task that may start at once
+NO_TIMEOUT: Final = 0  # `due_time` of a running task whose run time is not being limited
 _NO_LIMITS: Final = TaskLimits()
 
 
@@ -32,7 +32,7 @@ def has_started(delivery: Delivery) -> bool:
 
 def is_overdue(attempt: Delivery, now: int) -> bool:
     """Whether the run timeout of a running task has expired."""
-    return NO_TIMEOUT < attempt.at <= now
+    return NO_TIMEOUT < attempt.due_time <= now
 
 
 def _supplied_limits(attempt: Delivery) -> TaskLimits:
@@ -42,8 +42,8 @@ def _supplied_limits(attempt: Delivery) -> TaskLimits:
 
 
 def run_timeout_ms(attempt: Delivery) -> int:
-    if attempt.hold_ms or not attempt.HasField("task"):
-        return attempt.hold_ms
+    if attempt.run_timeout_ms or not attempt.HasField("task"):
+        return attempt.run_timeout_ms
     return _supplied_limits(attempt).run_timeout_ms
 
 
@@ -66,6 +66,6 @@ def set_worker(delivery: Delivery, worker: Worker, now: int) -> None:
     delivery.holder = worker.id
     if worker.row.reports_starts:
         delivery.awaits_start = True
-        delivery.at = NO_TIMEOUT
+        delivery.due_time = NO_TIMEOUT
     else:
-        delivery.at = run_deadline(delivery, now)
+        delivery.due_time = run_deadline(delivery, now)

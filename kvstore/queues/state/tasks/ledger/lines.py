@@ -21,7 +21,7 @@ def link(ledger: LedgerState, task_id: str, successor_id: str) -> str:
 
 def join_line(ledger: LedgerState, line: LedgerLine, delivery: Delivery, behind_id: str) -> None:
     """Put a task behind another one, or with "" at the end. The caller stores `line` and `delivery`."""
-    task_id = delivery.item
+    task_id = delivery.task_id
     last_id = line.last
     if not last_id:
         line.first = task_id
@@ -39,7 +39,7 @@ def join_line(ledger: LedgerState, line: LedgerLine, delivery: Delivery, behind_
 
 
 def leave_line(ledger: LedgerState, line: LedgerLine, delivery: Delivery) -> None:
-    task_id = delivery.item
+    task_id = delivery.task_id
     if line.first == line.last:
         line.Clear()
     elif task_id == line.first:

@@ -13,12 +13,12 @@ from kvstore.queues.state.tasks.ledger.state import LAST_OF_ORDERING_KEY
 def enqueue_in_order(ledger: Ledger, delivery: Delivery, now: int) -> None:
     """Enqueue the task once all earlier tasks with the same ordering key have finished."""
     last_task_id = ledger.rows.get(LAST_OF_ORDERING_KEY + delivery.order)
-    ledger.rows.put(LAST_OF_ORDERING_KEY + delivery.order, delivery.item.encode())
+    ledger.rows.put(LAST_OF_ORDERING_KEY + delivery.order, delivery.task_id.encode())
     if last_task_id is None:
         ledger.enqueue(delivery, now)
         return
 
-    link(ledger, last_task_id.decode(), delivery.item)
+    link(ledger, last_task_id.decode(), delivery.task_id)
     ledger.mark_edited(delivery.queue).row.behind += 1
     delivery.is_behind = True
     ledger.write(delivery)

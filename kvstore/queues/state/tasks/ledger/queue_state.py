@@ -1,7 +1,7 @@
 """The in-memory state of one queue and of one worker. The ledger (state.py) loads and changes both.
 
 `self.row` is the stored record of a queue or worker, and `rows` is the storage. A Delivery is the record of a task:
-`item` is its id, and while it waits, `number` gives the order of its arrival.
+While it waits, `number` gives the order of its arrival.
 """
 
 from bisect import bisect_left, insort
@@ -133,7 +133,7 @@ class Queue:
     # Tasks without a key
 
     def add_waiting(self, rows: Rows, delivery: Delivery) -> None:
-        self._keyless.add(rows, self._row_key(delivery), delivery.item.encode())
+        self._keyless.add(rows, self._row_key(delivery), delivery.task_id.encode())
         self.row.waiting += 1
 
     def remove_waiting(self, rows: Rows, delivery: Delivery) -> None:

@@ -68,7 +68,7 @@ def add_refused(ledger: LedgerState, queue: Queue, delivery: Delivery, untried: 
 
 def remove_refused(ledger: LedgerState, queue: Queue, delivery: Delivery) -> None:
     line = queue.row.refused_line
-    task_id = delivery.item
+    task_id = delivery.task_id
     predecessor_id = _FRONT if task_id == line.first else delivery.previous
     leave_line(ledger, line, delivery)
     delivery.is_refused = False

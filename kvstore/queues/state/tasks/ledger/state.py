@@ -13,7 +13,7 @@ Queues, workers and running tasks are also kept in memory. A change to them take
 2. At the request's end, assignment.py looks among those for tasks to assign, and marks the edited queues as dirty.
 3. `flush` writes the dirty rows, once for many requests.
 
-In a Delivery, `item` is the task's id. While the task runs, `holder` is its worker and `number` its fencing token. A
+While a task runs, its Delivery's `holder` is its worker and `number` its fencing token. A
 queue's `source` is the subscription that fills it.
 """
 
@@ -145,7 +145,7 @@ class LedgerState:
 
     def write(self, delivery: Delivery) -> None:
         """Store a delivery whose fields have changed."""
-        self.rows.put(DELIVERIES + delivery.item.encode(), delivery.SerializeToString())
+        self.rows.put(DELIVERIES + delivery.task_id.encode(), delivery.SerializeToString())
 
     def last_in_line(self, ordering_key: bytes) -> str | None:
         """Return the last unfinished task with this ordering key, if there is one."""

@@ -69,5 +69,5 @@ def record_start(ledger: Ledger, token: int, now: int) -> None:
     delivery = ledger.running.get(token)
     if delivery is not None and delivery.awaits_start:
         delivery.awaits_start = False
-        delivery.at = run_deadline(delivery, now)  # when the attempt times out
+        delivery.due_time = run_deadline(delivery, now)  # when the attempt times out
         ledger.write(delivery)

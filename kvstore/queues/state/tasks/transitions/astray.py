@@ -19,11 +19,11 @@ def set_aside(store: TaskStore, delivery: Delivery, error: str, now: int) -> Non
     store.ledger.totals.bytes += outcome.error_size
 
     delivery.holder = NO_WORKER
-    delivery.at = NO_DELAY
+    delivery.due_time = NO_DELAY
     delivery.attempt -= 1  # the attempt uses up no retry
     forget_refusals(delivery)
     outcome.astray.CopyFrom(delivery)
-    store_outcome(store, delivery.queue, delivery.item, delivery, outcome, is_kept=True)
+    store_outcome(store, delivery.queue, delivery.task_id, delivery, outcome, is_kept=True)
 
 
 def take_astray(store: TaskStore, id_: str) -> Delivery | None:

@@ -2,11 +2,7 @@
 
 The ledger's record of a task is a Delivery. It carries a copy of the few options that are needed without reading the
 task's definition, and the task's listing, which locates its rows in the index of tasks. Only an indexed task has a
-listing and a `submitted` time. Some fields of a Delivery need a translation:
-
-    item      the task's id          task            the copied options
-    hold_ms   the run timeout        task.late       the number of the start timeout's timer
-    at        the earliest start     task.deadline   the row key of the deadline's timer
+listing and a `submitted` time.
 
 The *final task* of a group has `waits_for`, and the group's members name it in `then`. It is enqueued only after they
 have finished. Until then it may have the row
@@ -60,10 +56,10 @@ def store_definition(store: TaskStore, task: Task, queue: str, id_: str, now: in
 
 def new_delivery(task: Task) -> Delivery:
     """Return the ledger's record of a task. Setting fields is slow, so the options that most tasks lack are skipped."""
-    delivery = Delivery(queue=task.queue, item=task.id)
+    delivery = Delivery(queue=task.queue, task_id=task.id)
     if task.priority or task.run_timeout_ms or task.order:
         delivery.priority = task.priority
-        delivery.hold_ms = task.run_timeout_ms
+        delivery.run_timeout_ms = task.run_timeout_ms
         delivery.order = task.order
     if task.heartbeat_timeout_ms or task.keep_ms or task.unique_key or task.then:
         options = TaskDelivery(
@@ -106,7 +102,7 @@ def timed_delivery(store: TaskStore, task: Task, now: int, start_at: int) -> Del
     if task.start_timeout_ms:
         latest_start = max(now, start_at) + task.start_timeout_ms * MILLISECOND
         start_timer = store.set_timer(latest_start, START_TIMEOUT, task.id)
-        delivery.task.late = start_timer
+        delivery.task.start_timer = start_timer
     if task.deadline_ms and store.level >= levels.TRANSACTIONS:
         deadline = max(now, start_at) + task.deadline_ms * MILLISECOND
         timer_number = store.set_timer(deadline, DEADLINE, task.id)
@@ -120,7 +116,7 @@ def timed_delivery(store: TaskStore, task: Task, now: int, start_at: int) -> Del
 
     if task.key and store.level >= levels.TASK_KEYS:
         delivery.key = task.key
-    delivery.at = start_at
+    delivery.due_time = start_at
     return delivery
 
 
@@ -138,8 +134,8 @@ def wait_for_group(store: TaskStore, task: Task) -> None:
 
 def stop_waiting_for_group(store: TaskStore, delivery: Delivery) -> None:
     """Undo `wait_for_group`."""
-    write_rows(store.rows, delivery.listing, delivery.queue, delivery.item, BLOCKED, ABSENT)
-    row = RESERVATIONS + delivery.item.encode()
+    write_rows(store.rows, delivery.listing, delivery.queue, delivery.task_id, BLOCKED, ABSENT)
+    row = RESERVATIONS + delivery.task_id.encode()
     if (reserved := store.rows.get(row)) is not None:
         store.rows.put(row, None)
         store.ledger.totals.bytes -= unpack_u64(reserved)

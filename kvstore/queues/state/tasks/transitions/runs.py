@@ -22,7 +22,7 @@ def append_and_wake(store: TaskStore, run_id: str, journal: JournalHead, entry: 
     elif delivery.task.is_suspended:
         # A suspended run is a delayed task. Wake it by enqueueing it again without the delay.
         store.ledger.withdraw(delivery)
-        delivery.at = NO_DELAY
+        delivery.due_time = NO_DELAY
         store.ledger.enqueue(delivery, now)
 
 

@@ -66,9 +66,9 @@ def enqueue_debounced(store: TaskStore, task: Task, now: int) -> Delivery | None
     replaced = None if replaced_id is None else _unfinished(store, replaced_id)
     delivery = _debounced_delivery(store, task, replaced, now)
     if is_heir or _stopping_count(store, task.queue, task.unique_key):
-        delivery.task.due = delivery.at
+        delivery.task.due = delivery.due_time
         delivery.task.progress = "behind a started task with its unique key"
-        delivery.at = NEVER
+        delivery.due_time = NEVER
     if replaced is not None and _keeps_place(delivery, replaced, now):
         store.ledger.enqueue_behind(delivery, replaced)
     else:
@@ -104,7 +104,7 @@ def _debounced_delivery(store: TaskStore, task: Task, replaced: Delivery | None,
 
 def _keeps_place(delivery: Delivery, replaced: Delivery, now: int) -> bool:
     """Whether the new task takes the old one's place. Without that, steady edits would never get through a backlog."""
-    are_due = delivery.at <= now and replaced.at == NO_DELAY
+    are_due = delivery.due_time <= now and replaced.due_time == NO_DELAY
     return are_due and delivery.key == replaced.key and delivery.priority == replaced.priority
 
 
@@ -135,10 +135,10 @@ def _wake_owner(store: TaskStore, queue: str, unique_key: str, now: int) -> None
     if owner_id is None or _stopping_count(store, queue, unique_key):
         return
     owner = store.ledger.find(owner_id.decode())
-    if owner is None or owner.at != NEVER or owner.task.is_suspended:
+    if owner is None or owner.due_time != NEVER or owner.task.is_suspended:
         return
     store.ledger.withdraw(owner)
-    owner.at = owner.task.due
+    owner.due_time = owner.task.due
     owner.task.progress = ""
     store.ledger.enqueue(owner, now)
 

@@ -122,7 +122,7 @@ def _throttle_retry(lifecycle: Lifecycle, group: WriteGroup, task_id: str) -> No
 def _throttle_completion(lifecycle: Lifecycle, group: WriteGroup, completion: TaskCompleteRequest) -> None:
     """Throttle a completion or a workflow step that would add tasks or data to a full queue. Raises KvError."""
     attempt = lifecycle.ledger.running.get(completion.token)
-    if attempt is None or attempt.item != completion.id:
+    if attempt is None or attempt.task_id != completion.id:
         return  # the fencing token is stale or another task's, so the request adds nothing
 
     growing_queues = queues_of(completion.tasks)

@@ -124,7 +124,7 @@ class Runs(Cluster):
 
     def held(self, id_: str = "r") -> Delivery:
         """Return a copy of the running attempt, which keeps its fencing token."""
-        [found] = [one for one in self.ledger.running.values() if one.item == id_]
+        [found] = [one for one in self.ledger.running.values() if one.task_id == id_]
         return Delivery.FromString(found.SerializeToString())
 
     def checkpoint(self, key: str, id_: str = "r", after: int = 0, entry: Any = None, **more: Any) -> TaskCommand:

@@ -64,12 +64,12 @@ def steps(runs, rng, seen):
             TaskCommand(due={"early": [row[1:] for row, _ in runs.store.scan(b"qt", b"qu").rows(5)]})
         )
     if delivery := runs.ledger.find(rng.choice(IDS)):
-        unfit = {"worker": rng.choice(WORKERS), "tasks": [{"id": delivery.item, "token": delivery.number}] * 2}
+        unfit = {"worker": rng.choice(WORKERS), "tasks": [{"id": delivery.task_id, "token": delivery.number}] * 2}
         yield from [lambda: runs.ask(unfit=unfit)] * (8 if delivery.is_refused else 1)
     if not runs.ledger.running:
         return
-    held = runs.held(rng.choice(sorted(one.item for one in runs.ledger.running.values())))
-    id_, kind = held.item, rng.choice([Kind.STEP, Kind.CHILD, Kind.CONTINUED])
+    held = runs.held(rng.choice(sorted(one.task_id for one in runs.ledger.running.values())))
+    id_, kind = held.task_id, rng.choice([Kind.STEP, Kind.CHILD, Kind.CONTINUED])
     tasks = [some_task(rng)] if kind == Kind.CHILD or rng.random() < 0.2 else []
     entry = {"kind": kind, "data": bytes(rng.choice([0, 9000]))}
     yield from [lambda: runs.step(str(rng.randrange(20)), id_, entry=entry, tasks=tasks, keys_txn=some_txn(rng))] * 3

@@ -23,7 +23,7 @@ async def refused(runs, ids):
 
 
 def tasks_of(runs, worker):
-    return "".join(delivery.item for delivery in runs.ledger.workers[worker].attempts.values())
+    return "".join(delivery.task_id for delivery in runs.ledger.workers[worker].attempts.values())
 
 
 @pytest.mark.parametrize("worker", [6, 7])

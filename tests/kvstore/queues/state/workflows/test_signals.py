@@ -112,7 +112,7 @@ async def test_consumer_signals_a_run_when_it_acknowledges_a_message(runs):
     [message] = runs.ledger.running.values()
     await runs.start()
     await runs.suspend()
-    await runs.finish(message.item, keys_txn=then(signal()))
+    await runs.finish(message.task_id, keys_txn=then(signal()))
     assert (runs.state_of(), names(runs)) == (RUNNING, ["go"])
 
 

@@ -98,7 +98,7 @@ async def test_deadline_dead_letters_a_suspended_run_and_starts_its_failure_hand
     await runs.wait(5)
     assert (runs.state_of(), runs.ledger.queues["q"].row.delayed) == (FAILED, 0)
     [handler] = runs.ledger.running.values()
-    assert (await runs.step("a", handler.item)).number == 1
+    assert (await runs.step("a", handler.task_id)).number == 1
 
 
 async def test_suspended_run_keeps_its_unique_key(runs):
@@ -126,7 +126,7 @@ async def test_schedule_counts_a_suspended_run_as_unfinished(runs, may_overlap, 
     await runs.must(TaskCommand(set_schedule={"schedule": schedule}))
     await runs.wait(1)
     [first] = runs.ledger.running.values()
-    await runs.suspend(first.item)
+    await runs.suspend(first.task_id)
     await runs.wait(10)
     assert len({runs.head(one.task.id).serial for one in list_tasks(runs.store, "", 9)}) == count
 
