@@ -14,10 +14,13 @@ from kvstore.client.errors import StaleAttempt
 from kvstore.pb import tasks_pb2 as pb
 from kvstore.tasks import App, Attempt, current
 from kvstore.tasks import workflows as wf
-from kvstore.tasks.attempt.call import FunctionCall
+from kvstore.tasks.attempt import call as attempt_call
 from kvstore.tasks.attempt.outcome import Success
 from kvstore.tasks.workflows.run import current_run
 from tests.sim.properties.workflows.programs import Broken, Interpreter
+
+# upgrades.py also runs this module with release 0.7, which has another name for the class.
+FunctionCall = getattr(attempt_call, "FunctionCall", None) or attempt_call.Call
 
 Kind = pb.JournalEntry
 HORIZON_SECONDS = 10**8  # a program that is still running then hangs
