@@ -20,7 +20,7 @@ from kvstore.rpc.server.rules import Rules
 from kvstore.store.access import Auth
 from kvstore.store.membership.leader_calls import TOP, LeaderCalls, query
 from kvstore.store.services.watch import WATCH, OpenWatch
-from kvstore.store.state.cluster.members import Member
+from kvstore.store.state.cluster.members import MemberRecord
 
 SECONDS: Final = 2.0  # how long a member measures; it has as long again to respond
 MEASUREMENTS_MAX: Final = 4  # at once on one member
@@ -79,7 +79,7 @@ class Top:
         self._open_watches = watches
         calls.methods[TOP] = self._measure
 
-    async def query(self, member: Member, is_self: bool) -> MemberLoad:
+    async def query(self, member: MemberRecord, is_self: bool) -> MemberLoad:
         """Return the load of a member, or why it is unknown."""
         ask = (lambda *_: self._measure(b"")) if is_self else self._calls.ask
         load = await query(ask, member.id, TOP, b"", 2 * SECONDS, MemberLoad)
