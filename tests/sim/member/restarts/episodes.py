@@ -12,6 +12,7 @@ from kvstore.member.server import KvServer
 from kvstore.operations.gateway.metrics.cluster import raft_metrics
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.peer_pb2 import ListPeersResponse
+from kvstore.store.data.witnesses import unconfirmed_copy
 from raft.messages import Forward
 from raft.types import Entry
 from tests.sim.member.link import Link
@@ -240,6 +241,7 @@ async def _restart_with_diverged_member(cluster: Cluster, diverged: Member) -> N
     member = cluster.rng.choice([diverged, *[cluster.rng.choice(votes.voters)] * 2])
     await cluster.stop(member)
     others = [one for one in cluster.well() if one.serves and _has(one.server, _RIGHT)]
+    others = [one for one in others if not unconfirmed_copy(one.config.data_dir)]
     has_voters = sum(one in votes.voters for one in others) >= votes.quorum
     is_outvoted = has_voters and len(others) > len(cluster.world.members) // 2
     cluster.start(member)
