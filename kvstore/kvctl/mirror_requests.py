@@ -155,7 +155,7 @@ async def _write_with_retries(call: Callable[[], Awaitable[TxnResult]]) -> TxnRe
     try:
         return await with_retries("destination", keeping_keys(call))
     except errors.ClientError as error:
-        raise explain(error, f"the destination refused a write: {error.message}") from None
+        raise explain(error, f"the destination refused a write: {error}") from None
 
 
 async def with_retries(cluster: str, call: Callable[[], Awaitable[R]]) -> R:

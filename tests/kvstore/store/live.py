@@ -166,6 +166,9 @@ class Live:
                 "initial_cluster_given": True,
                 "heartbeat_interval": HEARTBEAT_MS,
                 "election_timeout": ELECTION_MS,
+                # Otherwise, the warnings that a test sees would depend on how busy the machine is.
+                "warning_unary_request_duration": 3600,
+                "warning_apply_duration": 3600,
                 **self._settings,
                 **settings,
             }

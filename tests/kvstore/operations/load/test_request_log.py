@@ -14,11 +14,14 @@ from kvstore.auth.settings import AuthSettings
 from kvstore.client import Client, txn
 from kvstore.client.errors import ClientError, PermissionDenied
 from kvstore.common.accesses import Access
+from kvstore.errors import KvError
 from kvstore.kvctl.failures import explain
 from kvstore.operations.load.request_log import LINES_MAX, PERIOD_SECONDS, USER_LINES_MAX, RequestLog
+from kvstore.pb.rpc_pb2 import PutRequest
+from kvstore.pb.v3lock_pb2 import LockRequest
 from kvstore.rpc.server.origin import LocalCall, Origin
 from kvstore.settings.config import resolve
-from tests.kvstore.store.live import Live, drop_entries
+from tests.kvstore.store.live import Live, LiveMember, drop_entries
 from tests.support.waiting import until
 
 Logs = list[dict[str, Any]]
@@ -45,12 +48,11 @@ def unlimited(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.fixture
-async def ann(tmp_path: Path, logs: Logs, unlimited: None) -> AsyncIterator[Client]:
-    """A user who may write ann/ and read shared/, at a member for which everything is slow."""
+async def member(tmp_path: Path, logs: Logs, unlimited: None) -> AsyncIterator[LiveMember]:
+    """A member for which everything is slow. The user ann may write ann/ and read shared/."""
     slow = {"warning_unary_request_duration": ALWAYS, "warning_apply_duration": ALWAYS}
     async with Live(tmp_path, 1, auth=AuthSettings(bcrypt_cost=4), **slow) as live:
-        url = live.running[0].url
-        async with Client(url) as root:
+        async with Client(live.running[0].url) as root:
             await root.auth.role_add("ann")
             await root.auth.role_grant_permission("ann", "readwrite", "ann/", prefix=True)
             await root.auth.role_grant_permission("ann", "read", "shared/", prefix=True)
@@ -58,8 +60,13 @@ async def ann(tmp_path: Path, logs: Logs, unlimited: None) -> AsyncIterator[Clie
                 await root.auth.user_add(name, SECRET)
                 await root.auth.user_grant_role(name, name)
             await root.auth.enable()
-        async with Client(url, user="ann", password=SECRET) as ann:
-            yield ann
+        yield live.running[0]
+
+
+@pytest.fixture
+async def ann(member: LiveMember) -> AsyncIterator[Client]:
+    async with Client(member.url, user="ann", password=SECRET) as ann:
+        yield ann
 
 
 async def test_slow_requests_are_logged_with_their_callers_and_keys(ann: Client, logs: Logs) -> None:
@@ -147,9 +154,25 @@ async def test_each_denied_put_of_a_batch_is_logged(ann: Client, logs: Logs) -> 
     assert sorted(lines(logs, "permission denied", "key")) == [(f"bob/{number}",) for number in range(4)]
 
 
-async def test_denial_reveals_no_key_that_the_caller_has_not_named(ann: Client) -> None:
+async def test_denials_of_the_json_gateway_are_logged_once(member: LiveMember, ann: Client, logs: Logs) -> None:
     lease = await ann.lease_grant(600)
-    async with Client(ann._pool.preferred.url, user="root", password=SECRET) as root:
+    origin = Origin({"token": ann._pool.credentials.token}, peer="ipv4:127.0.0.1:7")
+    requests = {
+        "etcdserverpb.KV/Put": PutRequest(key=b"bob/a"),
+        "v3lockpb.Lock/Lock": LockRequest(name=b"bob", lease=lease.id),  # the member makes inner calls for it
+    }
+    for method, request in requests.items():
+        with pytest.raises(KvError, match=DENIED):
+            await member._rpc.local.call(f"/{method}", request.SerializeToString(), origin)
+    assert lines(logs, "permission denied", "method", "user", "address", "key") == [
+        ("etcdserverpb.KV/Put", "ann", "127.0.0.1:7", "bob/a"),
+        ("v3lockpb.Lock/Lock", "ann", "127.0.0.1:7", "bob/*"),
+    ]
+
+
+async def test_denial_reveals_no_key_that_the_caller_has_not_named(member: LiveMember, ann: Client) -> None:
+    lease = await ann.lease_grant(600)
+    async with Client(member.url, user="root", password=SECRET) as root:
         await root.put("hidden", "", lease=lease.id)
     with pytest.raises(PermissionDenied, match=f"^{DENIED}$"):
         await ann.lease_revoke(lease.id)
