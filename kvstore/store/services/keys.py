@@ -28,11 +28,11 @@ from kvstore.rpc.server.base import Call
 from kvstore.rpc.server.interface import RpcServer
 from kvstore.rpc.server.waiting.room import WaitingRoom
 from kvstore.store.access import Auth
+from kvstore.store.access.waiting_room import long_read_turn
 from kvstore.store.background import Background
 from kvstore.store.replica import Replica
 from kvstore.store.services.calls import fail_on_error, parsed
 from kvstore.store.services.permissions import check
-from kvstore.store.services.reads.long_reads import long_read_turn
 from kvstore.store.services.writes import Writes
 from kvstore.store.state.checks import check_put, check_ttl
 from kvstore.store.state.command import Op

@@ -5,8 +5,6 @@ other responses leave no memory for its own, the read waits and starts again.
 """
 
 import asyncio
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
 from typing import Final, final
 
 from kvstore.common.histogram import Histogram
@@ -16,6 +14,7 @@ from kvstore.pb.rpc_pb2 import RangeRequest
 from kvstore.rpc.server.base import Call
 from kvstore.rpc.server.waiting.room import WaitingRoom
 from kvstore.store.access import Auth
+from kvstore.store.access.waiting_room import long_read_turn
 from kvstore.store.background import Background
 from kvstore.store.replica import Replica
 from kvstore.store.services.calls import fail_on_error
@@ -24,22 +23,9 @@ from kvstore.store.state.mvcc.reads.meter import Meter
 from kvstore.store.state.mvcc.reads.range import range_, response_parts
 from kvstore.store.state.txn.txn import read_txn
 
-LONG_READS_MAX: Final = 64  # concurrent long reads; each holds a view and its response in memory
 # How long a read waits for memory. This is long enough for stalled clients to be dropped and their memory freed.
 MEMORY_WAIT_SECONDS: Final = 2 * STALE_SECONDS
 MEMORY_POLL_SECONDS: Final = 0.1
-
-
-@asynccontextmanager
-async def long_read_turn(waiting_room: WaitingRoom, method: str, call: Call) -> AsyncIterator[None]:
-    """Move a call to the lane of long reads. They run in slices, so the short calls of their methods need not wait."""
-    call.leave_place()
-    began = waiting_room.host.clocks.now()
-    try:
-        async with waiting_room.lane("long reads", calls_max=LONG_READS_MAX).turn(call, call.time_remaining):
-            yield
-    finally:
-        waiting_room.note_time(method, call, waiting_room.host.clocks.now() - began)
 
 
 @final

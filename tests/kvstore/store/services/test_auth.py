@@ -28,7 +28,7 @@ from kvstore.store import access as auth_module
 from kvstore.store.access import callers, guard
 from kvstore.store.access.authenticator import Authenticator
 from kvstore.store.access.passwords import Passwords
-from kvstore.store.services.reads.long_reads import LONG_READS_MAX
+from kvstore.store.access.waiting_room import LONG_READS_MAX
 from kvstore.store.state.command import Op
 from tests.kvstore.store.services.member import FakeServer, RunningMember
 from tests.support.channels import make_channel
