@@ -1,4 +1,4 @@
-"""Tells the waiting room (rpc/server/waiting) what it needs to know about a member, and gives long reads their turns."""
+"""Tells the waiting room (rpc/server/waiting) about a member, and gives long reads their turns."""
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
