@@ -1,7 +1,7 @@
 """The log of `kvstore worker`, which has the format of a member's log.
 
-The worker has one handler, on the root logger. If the app configures that logger, on import or in a hook, its handlers
-replace the worker's. `disable_existing_loggers` does not apply to the logger `kvstore`; set its level instead.
+The worker has one handler, on the root logger. It skips the lines that the app's own handlers print, whether the app
+adds them on import or in a hook. `disable_existing_loggers` does not apply to the logger `kvstore`; set its level.
 """
 
 import io
@@ -72,21 +72,44 @@ def _add_fields(_logger: object, _method: str, event: Any) -> Any:
         extra = {str(key): repr(value) for key, value in extra.items()}
     if getattr(record, "kvstore_task_id", ""):
         extra.update(task=record.kvstore_task_id, name=record.kvstore_task_name, attempt=record.kvstore_task_attempt)
-    return extra | event
+    return extra | _unpacked(event)
+
+
+def _unpacked(event: dict[str, Any]) -> dict[str, Any]:
+    """If the app's structlog processors have rendered the event as JSON, return its fields, so that no line nests."""
+    text = event["event"]
+    try:
+        fields: dict[str, Any] = json.loads(text) if isinstance(text, str) and text.startswith("{") else {}
+    except (ValueError, RecursionError):
+        return event
+    key = next((key for key in ("event", "msg", "message") if key in fields), None)
+    if key is None:
+        return event
+    message = fields.pop(key)
+    fields.pop("exc_info", None)  # the renderer would attach the current exception, not the logged one
+    if "timestamp" in event:  # the format of a terminal, whose renderer takes no structured tracebacks
+        fields.update({name: str(fields[name]) for name in ("exception", "stack") if name in fields})
+    return fields | event | {"event": message}
+
+
+def _is_printed_by_app(record: logging.LogRecord, worker_handler: logging.Handler) -> bool:
+    logger: logging.Logger | None = logging.getLogger(record.name)
+    while logger is not None:
+        for handler in logger.handlers:
+            is_console = handler is not worker_handler and getattr(handler, "stream", None) in (sys.stdout, sys.stderr)
+            if is_console and record.levelno >= handler.level and handler.filter(record):
+                return True
+        logger = logger.parent
+    return False
 
 
 def _give_way_to_app(handler: logging.Handler) -> None:
-    """Silence the worker's handler once the app has one on the root logger that prints, or has called `basicConfig`.
+    """Make the worker's handler skip what the app prints itself, and remove it when the app calls `basicConfig`.
 
     `basicConfig` does nothing while a handler exists, so it is wrapped. The worker cannot add its handler only after
     the app's import and hooks: any `logging.info` call in them would have installed Python's default handler.
     """
-
-    def is_only_printer(_record: logging.LogRecord) -> bool:
-        others = [one for one in logging.root.handlers if one is not handler]
-        return not any(getattr(one, "stream", None) in (sys.stdout, sys.stderr) for one in others)
-
-    handler.addFilter(is_only_printer)
+    handler.addFilter(lambda record: not _is_printed_by_app(record, handler))
     basic_config = logging.basicConfig
 
     @wraps(basic_config)

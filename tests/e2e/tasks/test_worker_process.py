@@ -116,14 +116,17 @@ logging.info("this must not choose the format")
 if os.environ["FORMAT"]:
     logging.basicConfig(format=os.environ["FORMAT"])
 else:
-    logging.root.addHandler(own := logging.StreamHandler())
-    logging.info("printed once")
-    logging.root.removeHandler(own)
-    logging.root.addHandler(logging.FileHandler("file"))
-    logging.info("paid", extra={"order": 7})
+    logging.root.addHandler(errors_only := logging.StreamHandler())
+    errors_only.setLevel(logging.ERROR)
+    logging.getLogger("own").addHandler(logging.StreamHandler())
+    logging.getLogger("own").info("printed once")
+    logging.getLogger("filed").addHandler(logging.FileHandler("file"))
+    logging.getLogger("filed").info("paid", extra={"order": 7})
     logging.info("odd", extra={"cells": {(0, 0): 1}})
     with structlog.contextvars.bound_contextvars(user="ann"):
         structlog.get_logger().info("bound")
+    structlog.configure([structlog.processors.JSONRenderer()])
+    structlog.get_logger().info("rendered", order=8)
 app = App()
 
 @app.task
@@ -219,7 +222,8 @@ async def test_log_lines_name_their_task_in_any_format(app: App, start: Start, t
         assert [log.count(line.format(task)) for task in tasks] == [1, 1, 1], log
     assert {line for line in log.splitlines() if "printed once" in line} == {"printed once"}
     assert '"msg": "paid", "order": 7}' in log
-    assert '"msg": "bound", "user": "ann"}' in log
+    for fields in ('"msg": "bound", "user": "ann"}', '"msg": "rendered", "order": 8}'):
+        assert fields in log
     assert '"msg": "odd", "cells": "{(0, 0): 1}"}' in log
     assert f"0 task succeeded task='{tasks[0].id}'" in log
 
