@@ -1,6 +1,10 @@
 # The commands that a developer needs daily; `make` lists them. make does all set-up itself, and needs only Python 3.11
 # to 3.14. Packages come from the lock files, checked by hash.
 
+# make would ignore these variables of earlier releases, and so run something other than what was asked for.
+$(foreach name,WHAT N FIRST MINUTES,$(if $(filter command,$(origin $(name))),$(error make takes no $(name)=. \
+	Use ARGS=--build=both for bench, SEED=1..100 or ARGS=--minutes=2 for sim, or a command from CONTRIBUTING.md)))
+
 VENV := .venv
 BIN := $(VENV)/bin
 RUN_READY := $(VENV)/.run-ready

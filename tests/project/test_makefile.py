@@ -33,6 +33,13 @@ def test_help_lists_every_command() -> None:
     assert set(listed) == set(commands.split()) - {"help", "build/unoptimized"}
 
 
+@pytest.mark.parametrize("words", ["bench WHAT=both", "jepsen WHAT=sick", "sim LEVEL=member N=100"])
+def test_a_variable_of_an_earlier_release_is_refused(words: str) -> None:
+    done = make("--dry-run", *words.split())
+    assert done.returncode != 0
+    assert "make takes no" in done.stderr
+
+
 def test_the_pages_cite_only_modules_that_can_be_run() -> None:
     pages = {*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), ROOT / "bench/README.md", *HARNESS_PAGES}
     text = "\n".join(page.read_text() for page in pages - {ROOT / "CHANGELOG.md"})
