@@ -11,9 +11,7 @@ from kvstore.operations.gateway.health import Health
 from kvstore.operations.gateway.metrics import Metrics, Scrape
 from kvstore.operations.gateway.metrics.certificates import certificate_metrics
 from kvstore.operations.gateway.metrics.cluster import clock_metrics, peer_metrics, raft_metrics, snapshot_metrics
-from kvstore.operations.gateway.metrics.member import (
-    identity_metrics,
-)
+from kvstore.operations.gateway.metrics.member import identity_metrics
 from kvstore.operations.gateway.metrics.quotas import space_metrics, user_quota_metrics
 from kvstore.operations.gateway.metrics.shipping import shipping_metrics
 from kvstore.operations.gateway.metrics.store import (

@@ -4,7 +4,7 @@ The audit log is the file of --audit-log. Without that flag, only administrative
 """
 
 import asyncio
-from typing import TYPE_CHECKING, Any, Final, final
+from typing import Any, Final, final
 
 from kvstore import errors
 from kvstore.audit_log.stream import timestamp
@@ -20,9 +20,6 @@ from kvstore.rpc.server.base import Call, Stream, StreamHandler, StreamHandlerFa
 from kvstore.rpc.server.rate_limits import Sender
 from kvstore.store.access import Auth
 from kvstore.store.state.mvcc.store import MvccStore
-
-if TYPE_CHECKING:
-    pass
 
 ABANDONED_SECONDS: Final = 10  # how long the outcome of a call is awaited, at least, after its client has gone
 

@@ -6,7 +6,7 @@ response. The request stays encoded until `describe` is called, which usually ha
 If the rules select only the denied requests of a method, its events record nothing unless they end with a denial.
 """
 
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import Any, Protocol
 
 from kvstore import errors
 from kvstore.audit_log.describe import Description
@@ -19,9 +19,6 @@ from kvstore.operations.audit.policy import HEAD_BYTES, MethodPolicy
 from kvstore.queues.state.tasks.tasks import Tasks
 from kvstore.store.access import Auth
 from kvstore.store.state.mvcc.store import MvccStore
-
-if TYPE_CHECKING:
-    pass
 
 
 class EventSink(Protocol):

@@ -8,7 +8,7 @@ Administrative events are always selected, and also go to the member's own log (
 """
 
 import asyncio
-from typing import TYPE_CHECKING, Any, Final, final
+from typing import Any, Final, final
 
 import structlog
 
@@ -27,9 +27,6 @@ from kvstore.queues.state.tasks.tasks import Tasks
 from kvstore.rpc.server.rate_limits import Sender
 from kvstore.store.access import Auth
 from kvstore.store.state.mvcc.store import MvccStore
-
-if TYPE_CHECKING:
-    pass
 
 log = structlog.get_logger(__name__)
 

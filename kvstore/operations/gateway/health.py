@@ -14,7 +14,7 @@ import json
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
-from typing import TYPE_CHECKING, Final, final
+from typing import Final, final
 
 from starlette.requests import Request
 from starlette.responses import PlainTextResponse, Response
@@ -26,11 +26,9 @@ from kvstore.errors import LOGINS_OFF, KvError
 from kvstore.store.access import Auth
 from kvstore.store.levels.floor import Floor
 from kvstore.store.membership.peers import Peers
+from kvstore.store.replica import Replica
 from kvstore.store.space.alarms import Alarms, name_of
 from raft.fitness.rule import Condition
-
-if TYPE_CHECKING:
-    from kvstore.store.replica import Replica
 
 Check = Callable[[], Awaitable[str]]  # returns the reason for a failure, or "" on success
 
@@ -46,7 +44,7 @@ def alarm_names(alarms: Alarms) -> list[str]:
 
 @final
 class Health:
-    def __init__(self, replica: "Replica", auth: Auth, peers: Peers, alarms: Alarms, floor: Floor) -> None:
+    def __init__(self, replica: Replica, auth: Auth, peers: Peers, alarms: Alarms, floor: Floor) -> None:
         self._replica = replica
         self._auth = auth
         self._peers = peers

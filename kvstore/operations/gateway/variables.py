@@ -4,17 +4,15 @@ import json
 import os
 import resource
 import sys
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from kvstore.common.redaction import redact_arguments
 from kvstore.store.leases.leases import Leases
+from kvstore.store.replica import Replica
 from kvstore.version import VERSION
 
-if TYPE_CHECKING:
-    from kvstore.store.replica import Replica
 
-
-def variables(replica: "Replica", leases: Leases) -> str:
+def variables(replica: Replica, leases: Leases) -> str:
     """Return the body of /debug/vars, with one variable per line. The variable `kvstore` replaces Go's `memstats`."""
     descriptor_limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     values = {
@@ -36,7 +34,7 @@ def variables(replica: "Replica", leases: Leases) -> str:
     return "{\n" + ",\n".join(lines) + "\n}\n"
 
 
-def _raft(replica: "Replica") -> dict[str, Any]:
+def _raft(replica: Replica) -> dict[str, Any]:
     status = replica.status()
     return {
         "id": f"{status.node_id:x}",

@@ -5,7 +5,7 @@ finish what another has begun, and a late proposal is refused because authentica
 """
 
 import asyncio
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import structlog
 
@@ -14,17 +14,15 @@ from kvstore.auth.table import ROOT
 from kvstore.pb.command_pb2 import AccessSettings
 from kvstore.pb.rpc_pb2 import AuthUserAddRequest, AuthUserGrantRoleRequest
 from kvstore.store.access import Auth
+from kvstore.store.replica import Replica
 from kvstore.store.state.command import Op
-
-if TYPE_CHECKING:
-    from kvstore.store.replica import Replica
 
 log = structlog.get_logger(__name__)
 
 RETRY_SECONDS: Final = 0.5
 
 
-async def require_logins(replica: "Replica", auth: Auth) -> None:
+async def require_logins(replica: Replica, auth: Auth) -> None:
     """Return once authentication is on in this member's state. That needs a quorum only if it is off."""
     while auth.is_missing:
         await replica.published.wait()  # the state then has all that was committed before this start
@@ -36,7 +34,7 @@ async def require_logins(replica: "Replica", auth: Auth) -> None:
                 await asyncio.sleep(RETRY_SECONDS)
 
 
-async def _enable(replica: "Replica", auth: Auth) -> None:
+async def _enable(replica: Replica, auth: Auth) -> None:
     await replica.propose_one(Op.ACCESS, AccessSettings(workers_need_write=True).SerializeToString())
     if ROOT not in auth.table.users:
         # No password fits the empty hash. Unlike with the option no_password, root can be given one later.

@@ -174,7 +174,7 @@ class Peers:
         """Return this member's name, client URLs and instance, as the basis of a new MemberPublish. Raises KvError."""
         own = self.own
         if own is None or not own.name:
-            raise NO_LEADER.fresh()  # `Replica._publish` has not completed yet
+            raise NO_LEADER.fresh()  # this member has not published its name yet
         config = self._replica.config  # the row may still have the name and the URLs of the previous start
         return MemberPublish(
             member=own.id, name=config.name, client_urls=config.advertise_client_urls, instance=own.instance

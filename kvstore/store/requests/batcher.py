@@ -75,7 +75,7 @@ class Batcher(ProposalSource):
 
         # Set in a new cluster, whose first entry must begin with a request for its feature level (first_level.py).
         # The callback returns None while the level is undecided, and then the request, which is empty if needless.
-        # Replica removes the callback once that entry exists.
+        # The callback is removed once that entry exists.
         self.poll_level_request: Callable[[], bytes | None] | None = None
         # Set after a restart, and cleared when it returns True. Until then nothing is proposed (data/rollback.py).
         self.pending_start_check: Callable[[], bool] | None = None

@@ -1,7 +1,7 @@
 """Applies the requests that set and remove quotas, and those that count the existing keys of a prefix.
 
 Setting a quota counts the first keys of its prefix. If there are more, the leader proposes further steps
-(operations.retention.meter.py), so no entry takes long. Until the last step the usage is too low, never too high.
+(operations/retention/meter.py), so no entry takes long. Until the last step the usage is too low, never too high.
 The limits are therefore enforced from the start, and refuse no write that the complete usage would allow.
 """
 

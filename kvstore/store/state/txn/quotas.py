@@ -3,7 +3,7 @@
 Only the net effect counts, and only where it is growth. So a txn may replace one key by another in a full prefix, and
 a prefix that is above its quota can always shrink.
 
-New messages of a topic are also refused while its backlog is above the limit (operations.retention.meter.py).
+New messages of a topic are also refused while its backlog is above the limit (operations/retention/meter.py).
 """
 
 from typing import Final
