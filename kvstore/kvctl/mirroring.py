@@ -104,7 +104,7 @@ class Mirror:
                 raise self._destination.cannot_resume(f"the source has gone back behind revision {position.revision}")
             else:
                 say(f"Resuming at revision {position.revision}")
-                await self._catch_up(position)
+                await self._pick_up(position)
                 first_revision = position.revision + 1
             await self.follow(first_revision)
         except errors.Unimplemented:  # etcd has no history
@@ -131,7 +131,7 @@ class Mirror:
             async for page in in_pages(past):
                 yield page
 
-    async def _catch_up(self, position: Position) -> None:
+    async def _pick_up(self, position: Position) -> None:
         if position.is_copying:
             await self.copy(position.revision)
             return
@@ -140,9 +140,8 @@ class Mirror:
         # Copies may have expired meanwhile. With a deadline of 0, the next refresh renews them or writes them again.
         if self._destination.stores_ttls and await self._source.find_ttl(self._prefix):
             async for page in pages(self._source, self._prefix, revision=0):
-                deadlines = await read_source_deadlines(
-                    self._source, [kv.key for kv in page if self._is_copied(kv.key)]
-                )
+                keys = [kv.key for kv in page if self._is_copied(kv.key)]
+                deadlines = await read_source_deadlines(self._source, keys)
                 for key in deadlines.by_key:
                     self._renewer.track(key, 0)
 

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Annotated, TypeAlias
 
 import typer
 
+from kvstore.client import errors
 from kvstore.common.reserved import RESERVED_KEYS
 from kvstore.common.sizes import REQUEST_BYTES_CEILING
 from kvstore.kvctl.applying.edits import Edit, compare
@@ -15,7 +16,7 @@ from kvstore.kvctl.arguments import Yes
 from kvstore.kvctl.changes import from_arguments, point_option
 from kvstore.kvctl.context import Context, SimpleOrJson
 from kvstore.kvctl.copying import KeyRange
-from kvstore.kvctl.failures import ExitCode, Failure, LeftOut, usage
+from kvstore.kvctl.failures import ExitCode, Failure, LeftOut, explain, usage
 from kvstore.kvctl.formats import quote, say
 from kvstore.kvctl.importing import options
 from kvstore.kvctl.importing.records import Reading
@@ -54,7 +55,7 @@ async def diff(
     """Print how a prefix differs from a file, a directory, another prefix or cluster, or its own past.
 
     Lines that begin with - show what is stored, and lines with + what the source has. A text of several lines is
-    compared by lines, below its key. The exit code is 4 if `kvctl apply` would change something.
+    compared by lines, below its key. The exit code is 4 if there is a difference.
 
     Examples:
 
@@ -142,7 +143,10 @@ async def _plan(
         puts = _read_file(file, prefix, reading)
     elif from_cluster is not None:
         async with other_cluster(context, "--from-cluster", from_cluster) as client:
-            puts = await _read_prefix(client, source_prefix, prefix)
+            try:
+                puts = await _read_prefix(client, source_prefix, prefix)
+            except errors.ClientError as error:
+                raise explain(error, f"the cluster of --from-cluster: {error.message}") from None
     elif prefix.startswith(source_prefix) or source_prefix.startswith(prefix):
         raise usage("--prefix and --from-prefix overlap, so the change would alter its own source")
     else:

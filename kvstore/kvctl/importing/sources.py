@@ -124,7 +124,7 @@ class Source:
     def _fail_on_problems(self, problems: Iterator[Problem]) -> None:
         """If there are problems, print the first ones and raise Failure."""
         count = 0
-        advice = "--skip-invalid imports the others" if self.is_import else "skipping one would delete its key"
+        advice = "--skip-invalid imports the others" if self.is_import else "the source must be complete"
         for problem in problems:
             count += 1
             if count <= PROBLEMS_SHOWN:

@@ -68,15 +68,13 @@ def test_import_of_the_standard_library_survives_a_leader_failure(
         command = [
             *(str(Path(sys.executable).with_name("kvctl")), "import", str(tmp_path / "stdlib")),
             *("--prefix", PREFIX.decode(), "--endpoints", ",".join(cluster.endpoints)),
-            *("--acked", str(acked)),
+            *("--acked", str(acked), "--concurrency", "1"),
         ]
         importing = subprocess.Popen(
             command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, env=clean_environment()
         )
         try:
-            wait_for(
-                lambda: count_lines(acked) >= len(expected) // 2 or importing.poll() is not None, "half of it", 180
-            )
+            wait_for(lambda: count_lines(acked) >= 1 or importing.poll() is not None, "a part of it", 180)
             assert importing.poll() is None, (
                 f"ended before the leader was killed:\n{importing.communicate()[0].decode()}"
             )
