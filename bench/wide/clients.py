@@ -122,7 +122,8 @@ class Peer:
         return (event.kv.value async for event in items(watch))
 
     def lock(self, name: str) -> Any:
-        return self.client.lock(name if self._is_blocking else name.encode())
+        # These locks never revoke their leases, which must not expire during a later row.
+        return self.client.lock(name if self._is_blocking else name.encode(), ttl=3600)
 
     async def grant_and_revoke(self) -> None:
         lease = await result(self.client.lease(TIMEOUT))
