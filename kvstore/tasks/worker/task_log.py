@@ -11,6 +11,7 @@ asyncio. If it still exceeds 4,000 characters, `[...]` stands for whole frames i
 import logging
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any, cast, final
 
 import structlog
@@ -100,7 +101,9 @@ def _level_check(logger: Any) -> Callable[[int], bool]:
         return logging.getLogger("kvstore.tasks.worker").isEnabledFor
     # Look at the class, because a generic structlog logger takes any attribute for a logging method.
     if logger is not None and hasattr(type(logger), "is_enabled_for"):
-        return cast(Callable[[int], bool], logger.is_enabled_for)
+        with suppress(AttributeError):  # structlog's wrapper for `logging` raises this around any other logger
+            logger.is_enabled_for(logging.INFO)
+            return cast(Callable[[int], bool], logger.is_enabled_for)
     return lambda _level: True  # the logger cannot tell, so it gets every line
 
 
