@@ -11,8 +11,6 @@ from tests.sim.costs.cluster import simulate
 pytestmark = pytest.mark.plain_only("a profiler does not see compiled functions")
 
 SEAM = {"Tasks.begin_entry", "Tasks.must_commit", "Tasks.flush", "Tasks.committed"}
-# Outside apply, these check whether the store is so full that room must be kept for finishing tasks.
-SPACE = {"Meter.applied", "Reserve.may_refuse", "Reserve.is_crowded", "Reserve._fits"}
 QUIET_SECONDS = 0.01  # enough for all members to finish an entry
 
 
@@ -37,4 +35,4 @@ async def functions_of_each_put(cluster):
 
 
 def test_put_runs_only_the_seam_of_the_queues():
-    assert simulate(functions_of_each_put) - SPACE == SEAM
+    assert simulate(functions_of_each_put) == SEAM
