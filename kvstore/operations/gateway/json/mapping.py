@@ -1,16 +1,15 @@
-"""Converts between JSON and protobuf messages as etcd's gateway does, in proto3's JSON form.
+"""Reads protobuf messages from JSON as etcd's gateway does, in proto3's JSON form.
 
-- Fields are named as in the .proto file. Fields with a default value are omitted.
+- Fields are named as in the .proto file, or in camelCase.
 - kvstore's own routes refuse unknown fields. etcd's ignore them with a warning, except kvstore's own (such as a TTL).
-- 64-bit numbers are written as strings, and read as strings or numbers.
-- Bytes are base64. When read, both alphabets, line breaks and missing padding are accepted.
-- An enum is read as its name or its number.
+- 64-bit numbers are strings or numbers.
+- Bytes are base64. Both alphabets, line breaks and missing padding are accepted.
+- An enum is its name or its number.
 
 Large documents are converted in a thread, so that other requests do not wait.
 """
 
 import asyncio
-import base64
 import binascii
 import json
 import re
@@ -20,10 +19,9 @@ from typing import Any, Final, NoReturn, TypeVar
 
 import structlog
 from google.protobuf.descriptor import FieldDescriptor
-from google.protobuf.json_format import MessageToDict, ParseDict, ParseError
+from google.protobuf.json_format import ParseDict, ParseError
 from google.protobuf.message import Message
 
-from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.store.state.checks import ALL_OPS_MAX
 
 log = structlog.get_logger(__name__)
@@ -37,9 +35,10 @@ IN_PLACE_BYTES: Final = 16 * 1024  # smaller documents are converted on the even
 # A request may have this many objects and arrays, and this many commas, for each operation of the largest transaction.
 OBJECTS_PER_OP: Final = 3
 COMMAS_PER_OP: Final = 15
+_DEPTH_MAX: Final = 100  # of nested messages, as in the protobuf library
+_TOO_DEEP: Final = "json: the document is nested too deeply"
 _STRING: Final = re.compile(rb'"(?:[^"\\]++|\\.)*+"?', re.DOTALL)  # it never fails, so the search takes linear time
-# Converts URL-safe base64 to standard base64, and removes the line breaks that many tools insert.
-_TO_STANDARD_BASE64: Final = str.maketrans("-_", "+/", "\r\n")
+_TO_STANDARD_BASE64: Final = bytes.maketrans(b"-_", b"+/")  # from the URL-safe alphabet
 # Advice for a client that sends a field to the wrong route. The field names are in lower case without underscores, so
 # that they match both snake_case and camelCase.
 _ADVICE_BY_FIELD: Final = {
@@ -92,14 +91,14 @@ def parse(kind: type[M], document: bytes, is_strict: bool = False, ops_max: int 
             return message
         if not isinstance(value, dict):
             raise MappingError("json: the request must be a JSON object")
-        ParseDict(_known_fields(kind.DESCRIPTOR, value, is_strict), message)
+        _fill(message, value, is_strict, depth=1)
     except MappingError:
         raise
     except (ParseError, ValueError) as error:
         reason = " ".join(str(error).split())
         raise MappingError(f"json: {reason[:300]}") from None
     except (RecursionError, MemoryError):
-        raise MappingError("json: the document is nested too deeply") from None
+        raise MappingError(_TOO_DEEP) from None
     return message
 
 
@@ -137,24 +136,61 @@ def _parse_number(text: str) -> float:
 _DECODER: Final = json.JSONDecoder(parse_float=_parse_number, parse_constant=_reject_constant)
 
 
-def _known_fields(descriptor: Any, value: dict[str, Any], is_strict: bool) -> dict[str, Any]:
-    """Return the known fields in a form that the protobuf library reads correctly.
+def _fill(message: Any, value: dict[str, Any], is_strict: bool, depth: int) -> None:
+    """Set the message's fields from a JSON object. Unless `is_strict`, an empty unknown field is dropped silently.
 
-    The library misreads invalid base64, base64 with line breaks, unknown enum values, and strings in place of objects.
-    Unless `is_strict`, an unknown field with an empty value is dropped silently.
+    The protobuf library gets only the numbers, texts, flags and checked enums. It is slow, and misreads invalid base64,
+    base64 with line breaks, unknown enum values, and strings in place of objects.
     """
-    known: dict[str, Any] = {}
-    fields = _fields_by_name(descriptor)
+    if depth > _DEPTH_MAX:
+        raise MappingError(_TOO_DEEP)
+    fields = _fields_by_name(message.DESCRIPTOR)
+    scalars = {}
+    oneofs = set()
     for name, content in value.items():
         field = fields.get(name)
         if field is None:
             if content or is_strict:
-                _report_unknown(descriptor, name, is_strict)
-        elif field.is_repeated and isinstance(content, list):
-            known[name] = [_normalized_value(field, item, is_strict) for item in content]
-        elif content is not None:
-            known[name] = _normalized_value(field, content, is_strict)
-    return known
+                _report_unknown(message.DESCRIPTOR, name, is_strict)
+            continue
+        if content is None:
+            continue
+
+        if (oneof := field.containing_oneof) is not None:
+            if oneof in oneofs:
+                choices = ", ".join(choice.name for choice in oneof.fields)
+                raise MappingError(f"json: {message.DESCRIPTOR.name} may have only one of {choices}")
+            oneofs.add(oneof)
+        if field.is_repeated and not isinstance(content, list):
+            raise MappingError(f"json: {field.name} must be an array")
+
+        if field.type == FieldDescriptor.TYPE_BYTES:
+            _set_bytes(message, field, content)
+        elif field.type == FieldDescriptor.TYPE_MESSAGE:
+            _set_messages(message, field, content, is_strict, depth + 1)
+        else:
+            _check_enums(field, content)
+            scalars[name] = content
+    if scalars:
+        ParseDict(scalars, message)
+
+
+def _set_bytes(message: Any, field: Any, content: Any) -> None:
+    if field.is_repeated:
+        getattr(message, field.name)[:] = [_decoded(field, item) for item in content]
+    else:
+        setattr(message, field.name, _decoded(field, content))
+
+
+def _set_messages(message: Any, field: Any, content: Any, is_strict: bool, depth: int) -> None:
+    target = getattr(message, field.name)
+    if field.is_repeated:
+        del target[:]  # the object may have the field under both of its names
+        for item in content:
+            _fill(target.add(), _object(field, item), is_strict, depth)
+    else:
+        target.SetInParent()
+        _fill(target, _object(field, content), is_strict, depth)
 
 
 def _report_unknown(descriptor: Any, field_name: str, is_strict: bool) -> None:
@@ -186,19 +222,17 @@ def _enum_names(enum: Any) -> frozenset[str]:
     return frozenset(value.name for value in enum.values)
 
 
-def _normalized_value(field: Any, content: Any, is_strict: bool) -> Any:
-    """Check and normalize the JSON value of a field, which is given by its descriptor."""
-    if field.type == FieldDescriptor.TYPE_BYTES:
-        if not isinstance(content, str):
-            raise MappingError(f"json: {field.name} must be a base64 string")
-        return _standard_base64(content)
-    if field.message_type is not None:
-        if not isinstance(content, dict):
-            raise MappingError(f"json: {field.name} must be an object")
-        return _known_fields(field.message_type, content, is_strict)
-    if field.enum_type is not None and not _is_enum_value(field.enum_type, content):
-        raise MappingError(f"json: unknown value {str(content)[:40]!r} for enum {field.enum_type.full_name}")
+def _object(field: Any, content: Any) -> dict[str, Any]:
+    if not isinstance(content, dict):
+        raise MappingError(f"json: {field.name} must be an object")
     return content
+
+
+def _check_enums(field: Any, content: Any) -> None:
+    if field.enum_type is not None:
+        for item in content if field.is_repeated else [content]:
+            if not _is_enum_value(field.enum_type, item):
+                raise MappingError(f"json: unknown value {str(item)[:40]!r} for enum {field.enum_type.full_name}")
 
 
 def _is_enum_value(enum: Any, content: Any) -> bool:
@@ -207,48 +241,11 @@ def _is_enum_value(enum: Any, content: Any) -> bool:
     return type(content) is int  # `isinstance` would accept true and false
 
 
-def _standard_base64(text: str) -> str:
-    text = text.translate(_TO_STANDARD_BASE64).rstrip("=")
-    text += "=" * (-len(text) % 4)  # pads to a multiple of four
+def _decoded(field: Any, content: Any) -> bytes:
+    if not isinstance(content, str):
+        raise MappingError(f"json: {field.name} must be a base64 string")
     try:
-        base64.b64decode(text, validate=True)  # only validates; the protobuf library decodes it later
-    except (binascii.Error, ValueError):
+        text = content.encode("ascii").translate(_TO_STANDARD_BASE64, b"\r\n").rstrip(b"=")  # many tools break lines
+        return binascii.a2b_base64(text + b"=" * (-len(text) % 4), strict_mode=True)  # pads to a multiple of four
+    except ValueError:
         raise MappingError("json: illegal base64 data") from None
-    return text
-
-
-def json_of(message: Any, envelope: str = "") -> bytes:
-    """Return the JSON of a message, inside {envelope: ...} if one is named. Modifies the message."""
-    kvs = []
-    if "kvs" in message.DESCRIPTOR.fields_by_name:
-        # protobuf's converter is too slow for thousands of keys, so convert them here. Leave the first key in the
-        # message, to preserve the position of `kvs` in the JSON field order.
-        kvs = [_key_value(kv) for kv in message.kvs]
-        del message.kvs[1:]
-    value = MessageToDict(message, preserving_proto_field_name=True)
-    if kvs:
-        value["kvs"] = kvs
-    if envelope:
-        value = {envelope: value}
-    return json.dumps(value, separators=(",", ":"), ensure_ascii=False).encode()
-
-
-def _key_value(kv: KeyValue) -> dict[str, str]:
-    fields = {}
-    if kv.key:
-        fields["key"] = _base64(kv.key)
-    if kv.create_revision:
-        fields["create_revision"] = str(kv.create_revision)
-    if kv.mod_revision:
-        fields["mod_revision"] = str(kv.mod_revision)
-    if kv.version:
-        fields["version"] = str(kv.version)
-    if kv.value:
-        fields["value"] = _base64(kv.value)
-    if kv.lease:
-        fields["lease"] = str(kv.lease)
-    return fields
-
-
-def _base64(content: bytes) -> str:
-    return binascii.b2a_base64(content, newline=False).decode()

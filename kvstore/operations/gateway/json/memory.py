@@ -15,14 +15,15 @@ from google.protobuf.message import Message
 from kvstore.common import timeouts
 from kvstore.common.memory_budget import SMALL_BYTES, Backlog, Reservation, ResponseBudget
 from kvstore.errors import RESPONSE_DROPPED, UPLOAD_DROPPED, KvError
-from kvstore.operations.gateway.json.mapping import IN_PLACE_BYTES, json_of
+from kvstore.operations.gateway.json.mapping import IN_PLACE_BYTES
+from kvstore.operations.gateway.json.writing import json_of
 from kvstore.rpc.server.http1.writing import PIECE_BYTES
 from kvstore.store.state.mvcc.slices import in_thread
 
-# A conversion needs up to this many times the size of the response, because it holds the parsed message, its base64
-# strings, the JSON text and the encoded JSON at the same time.
+# A conversion needs up to this many times the size of the response, because it holds the parsed message, the JSON
+# of its parts, and the text that joins them at the same time.
 _COPIES: Final = 6
-_ELEMENT_BYTES: Final = 1024  # memory for the dictionary and the strings of one key or event
+_ELEMENT_BYTES: Final = 1024  # memory for the objects and the text of one key or event
 # Conversions run one at a time, so one that needs at most 1/8 of the budget can skip reserving memory.
 _UNRESERVED_FRACTION: Final = 8
 

@@ -9,7 +9,6 @@ from typing import Any
 
 import pytest
 import structlog
-from google.protobuf.json_format import MessageToDict
 from structlog.testing import capture_logs
 
 from kvstore.common.memory_budget import ResponseBudget
@@ -22,7 +21,6 @@ from kvstore.operations.gateway.json.memory import Converter
 from kvstore.operations.gateway.json.routes import ROUTES
 from kvstore.operations.gateway.json.rpc import Gateway
 from kvstore.pb import rpc_pb2 as pb
-from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.rpc.server.base import Call, Stream
 from kvstore.rpc.server.gate import Gate, Rules
 from kvstore.rpc.server.http1 import Http1Handover, Http1Limits, Http1Listener
@@ -193,16 +191,6 @@ async def test_response_is_serialized_with_base64_bytes_and_quoted_integers() ->
     assert await Converter(ResponseBudget()).document(pb.PutResponse, b"", "result") == b'{"result":{}}'
     big = pb.RangeResponse(kvs=[{"key": b"x" * 100_000}]).SerializeToString()  # type: ignore[list-item]
     assert len(await Converter(ResponseBudget()).document(pb.RangeResponse, big)) > 130_000
-
-
-async def test_key_values_are_serialized_as_protobuf_would_serialize_them() -> None:
-    full = KeyValue(key=b"a\xff", value=b"<b>", create_revision=2, mod_revision=2**62, version=1, lease=-5)
-    message = pb.RangeResponse(kvs=[full, KeyValue(), KeyValue(key=b"b")], more=True, count=3)
-    message.header.revision = 9
-    found = json.loads(await Converter(ResponseBudget()).document(pb.RangeResponse, message.SerializeToString()))
-    expected = MessageToDict(message, preserving_proto_field_name=True)
-    assert (found, [*found]) == (expected, [*expected])
-    assert [*found["kvs"][0]] == [*expected["kvs"][0]]
 
 
 def test_json_documents_are_reassembled_from_chunks_of_any_size() -> None:

@@ -11,14 +11,16 @@ from google.protobuf.descriptor import FieldDescriptor
 
 from kvstore.errors import Code, KvError
 from kvstore.operations.gateway.json.documents import Documents
-from kvstore.operations.gateway.json.mapping import MappingError, json_of, parse
+from kvstore.operations.gateway.json.mapping import MappingError, parse
 from kvstore.operations.gateway.json.responses import error_document
 from kvstore.operations.gateway.json.routes import ROUTES
+from kvstore.operations.gateway.json.writing import json_of
 from tests.kvstore.fuzz.guided.support import chunks
 
 MODULES = (
     "kvstore.operations.gateway.json.mapping",
     "kvstore.operations.gateway.json.documents",
+    "kvstore.operations.gateway.json.writing",
     "google.protobuf.json_format",
 )
 WORDS = (b"\\ud800", b"\\u0000", b"1e400", b"1e30", b"9" * 20, b'"NaN"', b"null", b"true", b"[]", b"{}", b"[" * 60)
