@@ -40,7 +40,7 @@ class Position(NamedTuple):
     """How far a mirror has come. The destination stores it, so that it is lost and restored with the copies."""
 
     revision: int  # the source's
-    is_copying: bool = False  # the first copy, of the keys at that revision, is incomplete
+    is_copying: bool = False  # the copy of the keys at that revision is incomplete, or --rev has skipped it
 
     def encode(self) -> bytes:
         return b"%d copying" % self.revision if self.is_copying else b"%d" % self.revision

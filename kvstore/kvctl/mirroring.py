@@ -13,7 +13,7 @@ import asyncio
 from collections.abc import AsyncIterator, Sequence
 from contextlib import aclosing
 from dataclasses import dataclass, field
-from itertools import zip_longest
+from itertools import compress, zip_longest
 from typing import Final, NamedTuple
 
 from kvstore.client import Client, errors
@@ -38,10 +38,11 @@ class Change(NamedTuple):
     revision: int
     kv: KeyValue  # the key and the value in the source cluster
     is_put: bool
+    previous: KeyValue | None = None  # what the change has replaced; the history omits it
 
     @classmethod
     def of(cls, event: Event) -> "Change":
-        return cls(event.kv.mod_revision, event.kv, is_put=event.type != "DELETE")
+        return cls(event.kv.mod_revision, event.kv, is_put=event.type != "DELETE", previous=event.prev_kv)
 
 
 @dataclass(slots=True)
@@ -89,6 +90,7 @@ class Mirror:
         self._write_lock = asyncio.Lock()  # keeps renewals from interleaving with replicated changes
         self._renewer = TtlRenewer(source, self._destination, self._write_lock, self._rewrite_expired_copy)
         self._copied_revision = 0  # the source's revision up to which changes have been copied
+        self._uncopied_before = 0  # with --rev, the mirror has not copied the values from before this revision
         self.total = 0  # the number of changes copied
 
     async def run(self, first_revision: int = 0) -> None:
@@ -97,6 +99,7 @@ class Mirror:
         position = await self._destination.read_position(source.cluster_id)
         try:
             if first_revision:
+                self._uncopied_before = first_revision
                 await self.resume()
             elif position is None:
                 first_revision = await self.copy(source.revision) + 1
@@ -177,7 +180,9 @@ class Mirror:
 
     async def _watch(self) -> None:
         start = self._copied_revision + 1
-        async with self._source.watch(self._prefix, prefix=True, start_revision=start, progress_notify=True) as watch:
+        async with self._source.watch(
+            self._prefix, prefix=True, start_revision=start, prev_kv=bool(self._uncopied_before), progress_notify=True
+        ) as watch:
             async for response in watch:
                 if response.is_progress:  # or the position of a quiet prefix would fall behind the compactions
                     await self._advance(response.header.revision)
@@ -200,29 +205,63 @@ class Mirror:
 
     async def _advance(self, revision: int) -> None:
         if revision > self._copied_revision:
-            await self._destination.write({}, Deadlines(), Position(revision))
+            await self._destination.write({}, Deadlines(), self._position(revision))
             self._copied_revision = revision
+
+    def _position(self, revision: int) -> Position:
+        return Position(revision, is_copying=bool(self._uncopied_before))  # a run without --rev will make the copy
 
     async def refresh(self) -> None:
         """Renew the TTLs of the copies whose originals were renewed or are about to expire."""
         await self._renewer.refresh(other_keys_max=REFRESH_KEYS)
 
     async def _replicate(self, changes: list[Change], *, is_first_copy: bool = False) -> None:
+        if self._uncopied_before:
+            changes = await self._without_deletes_of_foreign_keys(changes)
         deadlines = Deadlines()
         if self._destination.stores_ttls:
-            put_keys = [kv.key for _, kv, is_put in changes if is_put]
+            put_keys = [change.kv.key for change in changes if change.is_put]
             deadlines = await read_source_deadlines(self._source, put_keys)
 
         batches = self._split_into_batches(changes, is_first_copy)
         for batch, following in zip_longest(batches, batches[1:]):
             completes_revision = not is_first_copy and (following is None or following.revision > batch.revision)
-            position = Position(batch.revision) if completes_revision else None
+            position = self._position(batch.revision) if completes_revision else None
             has_room = batch.has_room(b"", 0, self._destination.ops_max)
             async with self._write_lock:
                 await self._write(batch.values, deadlines, position if has_room else None)
                 self._copied_revision = batch.revision
             if not has_room:
                 await self._destination.write({}, deadlines, position)
+
+    async def _without_deletes_of_foreign_keys(self, changes: list[Change]) -> list[Change]:
+        written = {change.kv.key for change in changes if change.is_put}
+
+        async def is_kept(change: Change) -> bool:
+            return change.kv.key in written or not self._is_copied(change.kv.key) or await self._deletes_a_copy(change)
+
+        kept: list[Change] = []
+        for start in range(0, len(changes), self._destination.ops_max):
+            group = changes[start : start + self._destination.ops_max]
+            kept += compress(group, await asyncio.gather(*map(is_kept, group)))
+        return kept
+
+    async def _deletes_a_copy(self, change: Change) -> bool:
+        """A key that this run has not written counts as a copy if it has its original's last value."""
+        original = change.previous or await with_retries("source", lambda: self._read_previous(change))
+        if original and original.mod_revision >= self._uncopied_before:
+            return True
+        key = self._destination.key_of_copy(change.kv.key)
+        stored = await with_retries("destination", lambda: self._destination.client.get(key))
+        if original and not original.erased and stored.value == original.value:
+            return True
+        if stored.kvs:
+            self._warn("keys that differ from their deleted originals are no copies, and are not deleted", quote(key))
+        return False
+
+    async def _read_previous(self, change: Change) -> KeyValue | None:
+        past = [kv async for kv in await self._source.state_at(change.kv.key, revision=change.revision - 1)]
+        return past[0] if past else None
 
     def _is_copied(self, key: bytes) -> bool:
         if is_protected(self._destination.key_of_copy(key), self._prefix, self._destination.prefix):
@@ -233,7 +272,7 @@ class Mirror:
     def _split_into_batches(self, changes: list[Change], is_first_copy: bool) -> list[_Batch]:
         """Group the changes into transactions, and warn of what cannot be copied faithfully."""
         batches: list[_Batch] = []
-        for revision, kv, is_put in changes:
+        for revision, kv, is_put, _ in changes:
             key = kv.key
             copy_key = self._destination.key_of_copy(key)
             if not self._is_copied(key) or kv.erased:  # only a value that has been replaced can be erased

@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from kvstore.client import Client, KeyValue, txn
+from kvstore.common.reserved import MIRROR_KEYS
 from kvstore.embedded import Member
 from kvstore.kvctl import mirroring
 from kvstore.kvctl.copying import pages
@@ -21,7 +22,7 @@ pytestmark = pytest.mark.slow
 
 @pytest.fixture
 async def client() -> AsyncIterator[Client]:
-    with Member(max_txn_ops=4) as member:
+    with Member(max_txn_ops=4, watch_progress_notify_interval="100ms") as member:
         async with Client(member.address) as made:
             await made.txn(then=[txn.put(f"a/{name}", "1") for name in ("deleted", "kept", "changed")])
             await made.put("b/foreign", "1")
@@ -29,10 +30,10 @@ async def client() -> AsyncIterator[Client]:
 
 
 @asynccontextmanager
-async def mirrored(source: Client, destination: Client) -> AsyncIterator[Mirror]:
+async def mirrored(source: Client, destination: Client, first_revision: int = 0) -> AsyncIterator[Mirror]:
     """Run a mirror, and yield it once it has copied all earlier changes."""
     mirror = Mirror(source, destination, b"a/", b"b/", 4)
-    running = asyncio.create_task(mirror.run())
+    running = asyncio.create_task(mirror.run(first_revision))
 
     async def has_mark() -> bool:
         return running.done() or (await destination.get("b/mark")).value == mark
@@ -81,6 +82,64 @@ async def test_interrupted_first_copy_is_completed(client: Client, monkeypatch: 
     await client.compact((await client.delete("a/deleted")).header.revision, physical=True)
     async with mirrored(client, client):
         assert set(await versions(client)) == {"changed", "foreign", "kept"}
+
+
+@pytest.mark.parametrize("is_compacted", [False, True])
+async def test_start_at_a_revision_deletes_only_copies(
+    client: Client, is_compacted: bool, capsys: pytest.CaptureFixture[str]
+) -> None:
+    await client.txn(then=[txn.put("a/foreign", "theirs"), txn.put("a/absent"), txn.put("b/deleted", "1")])
+    first = (await client.put("a/changed", "2")).header.revision
+    await client.txn(then=[txn.delete(f"a/{name}") for name in ("absent", "changed", "deleted", "foreign")])
+    if is_compacted:
+        await client.compact((await client.put("other")).header.revision, physical=True)
+    async with mirrored(client, client, first):
+        assert await versions(client) == {"foreign": 1}
+        await client.put("b/mark", "altered")
+        await client.delete("a/mark")  # this run has copied it
+
+        async def is_deleted() -> bool:
+            return not await client.get("b/mark")
+
+        await until(is_deleted)
+    assert 'are not deleted (first at "b/foreign")' in capsys.readouterr().err
+
+
+async def test_start_at_a_revision_does_not_count_as_the_first_copy(client: Client) -> None:
+    async with mirrored(client, client, (await client.put("a/new")).header.revision):
+        assert set(await versions(client)) == {"foreign", "new"}
+    await client.delete("a/new")
+    async with mirrored(client, client):
+        assert set(await versions(client)) == {"changed", "deleted", "foreign", "kept"}
+
+
+async def test_position_of_a_quiet_prefix_follows_the_source(client: Client) -> None:
+    async with mirrored(client, client):
+        revision = (await client.put("other")).header.revision
+
+        async def has_advanced() -> bool:
+            return int((await client.get(MIRROR_KEYS, prefix=True)).kvs[0].value) >= revision
+
+        await until(has_advanced)
+    await client.delete("a/deleted")
+    async with mirrored(client, client):
+        assert await versions(client) == {"changed": 1, "foreign": 1, "kept": 1}
+
+
+@pytest.mark.parametrize(("position", "cause"), [("1000000", "gone back behind revision 1000000"), ("x", "invalid")])
+async def test_mirror_refuses_a_position_that_the_source_has_not_reached(
+    client: Client, position: str, cause: str
+) -> None:
+    async with mirrored(client, client):
+        pass
+    [stored] = (await client.get(MIRROR_KEYS, prefix=True)).kvs
+    await client.put(stored.key, position)
+    with pytest.raises(Failure, match=f"{cause}.*delete the key {stored.key.decode()}"):
+        await Mirror(client, client, b"a/", b"b/", 4).run()
+
+    await client.txn(then=[txn.delete(stored.key), txn.put("a/new")])
+    async with mirrored(client, client):
+        assert "new" in await versions(client)
 
 
 async def test_lost_copies_come_back(client: Client) -> None:
