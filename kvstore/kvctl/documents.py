@@ -4,6 +4,7 @@ Every value is text, since the store knows no types. Only YAML can hold other by
 """
 
 import json
+import sys
 from collections import defaultdict
 from typing import IO, Any, Final, TypeAlias
 
@@ -19,14 +20,16 @@ def write_json_document(values: Values, out: IO[bytes]) -> None:
 def write_yaml_document(values: Values, out: IO[bytes]) -> None:
     import yaml
 
-    class Dumper(yaml.CSafeDumper):
+    class Dumper(yaml.SafeDumper):
         """Keeps the style of text from other users of PyYAML."""
 
     def represent_text(dumper: Dumper, text: str) -> yaml.Node:
-        return dumper.represent_scalar("tag:yaml.org,2002:str", text, style="|" if "\n" in text else None)
+        # A parser reads U+0085 as \n, unless it is escaped.
+        style = '"' if "\x85" in text else "|" if "\n" in text else None
+        return dumper.represent_scalar("tag:yaml.org,2002:str", text, style=style)
 
     Dumper.add_representer(str, represent_text)
-    yaml.dump(_nested(values), out, Dumper, encoding="utf-8", allow_unicode=True, sort_keys=False, width=-1)
+    yaml.dump(_nested(values), out, Dumper, encoding="utf-8", allow_unicode=True, sort_keys=False, width=sys.maxsize)
 
 
 def _nested(values: Values, depth: int = 0) -> dict[str, Any] | list[Any]:

@@ -14,7 +14,6 @@ etcd reads a duration without a unit as nanoseconds, while the command line read
 import re
 from collections.abc import Iterator
 from contextlib import suppress
-from io import BytesIO
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
@@ -58,7 +57,7 @@ class _Loader(Loader):
     """Converts no value, since only its setting tells whether it is text. Raises _TooLarge."""
 
     def __init__(self, content: bytes) -> None:
-        super().__init__(BytesIO(content))  # its errors do not quote the line, which may hold a secret
+        super().__init__(content)
         self._depth = 0
         self._bytes = 0  # of all values so far, each alias counting as the value that it repeats
         self._extents: dict[int, tuple[int, int]] = {}  # the bytes and the height of each complete node, by its id
@@ -140,7 +139,7 @@ def read_mapping(path: Path, option: str) -> dict[str, object]:
         raise SettingsError(f"{option}: {path} {error}") from None
     except OSError as error:
         raise SettingsError(f"{option}: {shown_path(path)} cannot be read: {error.strerror}") from None
-    except yaml.YAMLError as error:
+    except (yaml.YAMLError, ValueError, OverflowError) as error:  # the last two are for impossible escapes
         reason = _NAME_IN_ERROR.sub("", " ".join(str(error).split()))
         raise SettingsError(f"{option}: {path} is not YAML: {reason}") from None
     if not isinstance(document, dict | None):

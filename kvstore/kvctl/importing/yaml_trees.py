@@ -41,8 +41,11 @@ def parse_yaml(text: str) -> list[Node]:
             causes.append("replace the tab with spaces")
         raise Unreadable(f"not valid YAML: {'; '.join(causes)}{no_break_space_hint(text)}") from None
     except yaml.reader.ReaderError as error:
-        line = text.encode().count(b"\n", 0, error.position) + 1
+        line = text.count("\n", 0, error.position) + 1
         raise Unreadable(f"line {line}: not valid YAML: {error.reason}") from None
+    except (ValueError, OverflowError):  # PyYAML does not check the range of numbers in escapes and directives
+        cause = "the number in an escape sequence or a directive is too large"
+        raise Unreadable(f"line {loader.line + 1}: not valid YAML: {cause}") from None
 
     # Only what aliases add should count against EXPANSION_MAX. So the nodes that are written in the file get an
     # allowance of their own, which assumes one node for each character.

@@ -35,7 +35,7 @@ MODULES = (
             "yaml_trees",
         )
     ),
-    *("kvstore.kvctl.importing.text", "kvstore.kvctl.importing.trees", "yaml.composer", "tomllib"),
+    *("kvstore.kvctl.importing.text", "kvstore.kvctl.importing.trees", "yaml.scanner", "yaml.composer", "tomllib"),
 )
 WORDS = (
     *(b"\\ud800", b"\\UFFFFFFFF", b"\\U0011", b"\\x", b"\xff\xfe", b"\xef\xbb\xbf", b"\r\n", b"\xc2\x85", b"[" * 64),
