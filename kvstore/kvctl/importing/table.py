@@ -14,6 +14,7 @@ _SAMPLE_ROWS: Final = 10  # without a header, this many rows determine the delim
 _DELIMITERS: Final = ",;\t|"
 # A first line that names the delimiter for Excel, such as `sep=;`. It may be quoted and followed by empty cells.
 _SEP_LINE: Final = re.compile(r'"?sep=(?P<delimiter>.)"?[,;\t]*\s*', re.IGNORECASE)
+_COMMENT: Final = re.compile(r"\s*#+\s")
 _RULE_CELL: Final = re.compile(r":?-+:?")  # a cell of the row under a Markdown table's header
 
 
@@ -132,7 +133,7 @@ def read_table(file: IO[str], options: Reading) -> Records:
         if len(row) == 1 and row[0].lstrip().startswith("#"):
             options.warn("comments are not stored", location)
         elif _is_data(row, layout):
-            yield _row_to_record(row, location, layout)
+            yield _row_to_record(row, location, layout, options)
 
 
 def _warn_of_losses(layout: Layout, top_lines: list[str], options: Reading) -> None:
@@ -153,7 +154,7 @@ def _is_data(row: list[str], layout: Layout) -> bool:
     return any(cells) and cells != layout.header
 
 
-def _row_to_record(row: list[str], location: str, layout: Layout) -> Record | Problem:
+def _row_to_record(row: list[str], location: str, layout: Layout, options: Reading) -> Record | Problem:
     width = layout.width
     has_extra_cells = any(cell.strip() for cell in row[width:])
     if len(row) < width or has_extra_cells:
@@ -162,7 +163,7 @@ def _row_to_record(row: list[str], location: str, layout: Layout) -> Record | Pr
 
     key = row[layout.key_index]
     value = row[layout.value_index]
-    if _RULE_CELL.fullmatch(key.strip()) and _RULE_CELL.fullmatch(value.strip()):
+    if layout.delimiter == "|" and _RULE_CELL.fullmatch(key.strip()) and _RULE_CELL.fullmatch(value.strip()):
         # The other rows are not skipped one by one, because their padding and escapes would be stored.
         raise Unreadable(f"{location}: this row is the rule of a Markdown table; save the table as CSV")
     if layout.delimiter == "|" and layout.is_padded and value.endswith(" "):
@@ -171,14 +172,11 @@ def _row_to_record(row: list[str], location: str, layout: Layout) -> Record | Pr
         key = key.strip()
     if not key.strip():
         return Problem(location, "an empty key")
-    if _may_be_comment(key, value):
+    # A spreadsheet adds empty cells to a comment, and a comma splits it. But `#general,on` is a key and its value.
+    if _COMMENT.match(key):
         return Problem(location, "this row may be a comment; remove it, or use JSON for such a key")
+    if key.startswith("#") and not value:
+        options.warn("a row such as `#note,` is stored as a key", location)
     if key != key.strip():
         return Problem(location, f"the key {key!r} starts or ends with a space")
     return text_record(location, key, value)
-
-
-def _may_be_comment(key: str, value: str) -> bool:
-    """A spreadsheet adds empty cells to a comment, and a comma splits it. But `#general,on` is a key and its value."""
-    first_word = key.split(maxsplit=1)[0]
-    return first_word.startswith("#") and (not first_word.strip("#") or not value.strip())
