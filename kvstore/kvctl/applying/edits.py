@@ -1,5 +1,6 @@
 """Compares the keys that a source has with those that are stored."""
 
+import time
 from collections.abc import AsyncIterator, Iterable
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Final, Self
@@ -61,6 +62,8 @@ async def compare(
         deadlines = await read_deadlines(client, [kv.key for kv in page]) if with_ttls else {}
         for kv in page:
             edit = unmatched.pop(kv.key, None) or Edit(kv.key, before=None, after=None)
-            yield replace(edit, before=kv, before_deadline=deadlines.get(kv.key))
+            # A key that has gone since `revision` may have expired, and must not pass for a permanent one.
+            deadline = deadlines.get(kv.key, time.time()) if with_ttls else None
+            yield replace(edit, before=kv, before_deadline=deadline)
     for edit in unmatched.values():
         yield edit

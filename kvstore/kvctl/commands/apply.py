@@ -107,6 +107,8 @@ async def apply(
     if not prefix.endswith("/") and not any_prefix:
         keys = f"every key that begins with {quote(raw_prefix)}" if prefix else "every key of the cluster"
         raise usage(f"apply may delete {keys}; end --prefix with a /, or confirm it with --any-prefix")
+    if from_prefix is not None and not from_prefix.endswith("/") and not any_prefix:
+        raise usage("apply may replace every key by a misnamed one; end --from-prefix with a /, or add --any-prefix")
     require_terminal("apply", yes=yes)
 
     reading = Reading(format_, encoding, separator, key_column, value_column, base64, document=document)
@@ -151,7 +153,9 @@ async def _plan(
         raise usage("--prefix and --from-prefix overlap, so the change would alter its own source")
     else:
         puts = await _read_prefix(context.client, source_prefix, prefix)
-    return await plan_puts(context.client, prefix, puts), any(edit.skip_reason is None for edit in puts)
+    # A lone JSON value, such as the `null` of a failed query, is stored under the prefix itself.
+    has_keys = any(edit.skip_reason is None and (is_stored or edit.key != prefix) for edit in puts)
+    return await plan_puts(context.client, prefix, puts), has_keys
 
 
 def _read_file(file: Path, prefix: bytes, reading: Reading) -> list[Edit]:

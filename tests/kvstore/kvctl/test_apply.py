@@ -13,6 +13,8 @@ import typer
 
 from kvstore.client import Client, txn
 from kvstore.kvctl.applying import commits
+from kvstore.kvctl.applying.edits import Edit, compare
+from kvstore.kvctl.copying import KeyRange
 from kvstore.tasks import App
 from tests.kvstore.kvctl import in_process
 from tests.kvstore.kvctl.in_process import Kvctl
@@ -104,13 +106,23 @@ async def test_apply_refuses_an_empty_or_incomplete_source(client: Client, kvctl
     (tmp_path / "torn.jsonl").write_text('{"key_utf8": "a"}\n{"key_u')
     (tmp_path / "expired.jsonl").write_text('{"key_utf8": "a", "expires_at": "2020-01-01T00:00:00Z"}\n')
     (tmp_path / "leased.jsonl").write_text('{"key_utf8": "a", "lease": 7}\n')
-    files = ("empty", "mounted", "empty.jsonl", "torn.jsonl", "expired.jsonl", "leased.jsonl")
+    (tmp_path / "null.json").write_text("null\n")  # what jq prints for a misspelt field
+    files = ("empty", "mounted", "empty.jsonl", "torn.jsonl", "expired.jsonl", "leased.jsonl", "null.json")
     for source in (*(str(tmp_path / name) for name in files), "--from-prefix=typo/", "--at=1"):
         refused = await kvctl("apply", source, "--prefix=c/", "--yes")
         assert (refused.code, "nothing was written" in refused.err) == (1, True), source
     for sources in ((), ("--at=2", "--from-prefix=d/"), ("--from-prefix=c/sub/",)):
         assert (await kvctl("apply", *sources, "--prefix=c/", "--yes")).code == 2
     assert await revision(client) == 2
+
+
+async def test_source_prefix_without_a_slash_must_be_confirmed(client: Client, kvctl: Kvctl) -> None:
+    await client.put("d/same", "1")
+    command = ("apply", "--prefix=c/", "--from-prefix=d", "--yes")
+    refused = await kvctl(*command)
+    assert (refused.code, "--any-prefix" in refused.err, await revision(client)) == (2, True, 3)
+    assert (await kvctl(*command, "--any-prefix")).code == 0
+    assert await stored(client) == {"/same": "1"}
 
 
 async def test_apply_leaves_leased_and_reserved_keys_alone(client: Client, kvctl: Kvctl, tmp_path: Path) -> None:
@@ -133,6 +145,15 @@ async def test_a_ttl_is_a_part_of_a_key(client: Client, kvctl: Kvctl) -> None:
     await client.txn(then=[txn.put("b/gains", ttl=1000), txn.put("b/loses"), txn.put("b/same", ttl=1000)])
     assert "Changed 2 keys" in (await kvctl("apply", "--prefix=a/", "--from-prefix=b/", "--yes")).err
     assert [await client.ttl(key) for key in ("a/gains", "a/loses")] == pytest.approx([1000, None], abs=100)
+
+
+async def test_key_that_expires_while_it_is_read_does_not_pass_for_a_permanent_one(client: Client) -> None:
+    read = (await client.put("a/brief", "1", ttl=1000)).header.revision
+    await client.delete("a/brief")
+    puts = [Edit.put(b"a/brief", b"1", deadline=None)]
+    [edit] = [one async for one in compare(client, KeyRange.of_prefix(b"a/"), read, puts, with_ttls=True)]
+    assert not edit.changes_nothing
+    assert edit.before_deadline
 
 
 @pytest.mark.parametrize("in_parts", [(), ("--in-parts",)])
