@@ -54,12 +54,20 @@ class Import:
 
     async def run(self, prefix: bytes, items: Iterator[Item], concurrency: int, progress: Progress) -> None:
         """Put all items. The workers share an iterator, so at most `concurrency` batches of values are in memory."""
-        with_ttls = bool(await self._with_retries(partial(self.client.find_ttl, prefix)))
+        store: Callable[[KeyRange, list[Edit]], Awaitable[None]]
+        try:
+            await self._with_retries(partial(self.client.get, prefix, prefix=True, limit=1, keys_only=True))
+        except errors.PermissionDenied:
+            self.warn("the user may not read all of the prefix, so equal values and keys with a lease are replaced too")
+            store = self._store_unread
+        else:
+            key_with_ttl = await self._with_retries(partial(self.client.find_ttl, prefix))
+            store = partial(self._store, with_ttls=bool(key_with_ttl))
         work = _with_ranges(KeyRange.of_prefix(prefix), batches(items, lambda item: len(item.key) + item.size))
 
         async def worker() -> None:
             for keys, batch in work:
-                await self._with_retries(partial(self._store, keys, list(self._load(batch)), with_ttls))
+                await self._with_retries(partial(store, keys, list(self._load(batch))))
                 progress.advance(len(batch))
 
         async with asyncio.TaskGroup() as group:
@@ -76,7 +84,11 @@ class Import:
                 self._pending[item.key] = item
                 yield Edit.put(item.key, value, item.deadline)
 
-    async def _store(self, keys: KeyRange, puts: list[Edit], with_ttls: bool) -> None:
+    async def _store_unread(self, _: KeyRange, puts: list[Edit]) -> None:
+        if unacknowledged := [edit for edit in puts if edit.key in self._pending]:
+            await self._put(unacknowledged)
+
+    async def _store(self, keys: KeyRange, puts: list[Edit], *, with_ttls: bool) -> None:
         changes = []
         extra = 0
         extra_keys = []
@@ -88,7 +100,7 @@ class Import:
                         extra_keys.append(edit.key)
             elif edit.key not in self._pending:  # an earlier try of this batch has dealt with the key
                 continue
-            elif edit.before and edit.changes_nothing:
+            elif edit.before and not edit.before.lease and edit.changes_nothing:
                 self.unchanged += 1
                 self._acknowledge([edit], edit.before.mod_revision)
             elif edit.before and edit.before.lease and self.leased is Leased.SKIP:

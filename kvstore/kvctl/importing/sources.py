@@ -56,8 +56,11 @@ class Source:
                 yield self._skip_unwritable(iter(staged)), len(staged)
 
     def _check_files(self) -> list[Item]:
-        if self.options.format:
-            raise self._failure("--format does not apply to a directory, whose files are stored whole")
+        defaults = Reading()
+        for name in ("format", "encoding", "separator", "document", "key_column", "value_column", "base64"):
+            if getattr(self.options, name) != getattr(defaults, name):
+                flag = "--" + name.replace("_", "-")
+                raise self._failure(f"{flag} does not apply to a directory, whose files are stored byte for byte")
         must_be_valid = self.skip_invalid is False
         invalid = LeftOut(quiet=True) if must_be_valid else self.left_out
         files = sorted(scan_folder(self.path, self.prefix, self.request_bytes_max, invalid), key=lambda item: item.key)

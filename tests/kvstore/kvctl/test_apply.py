@@ -238,6 +238,35 @@ async def test_import_skips_equal_and_leased_keys_and_names_the_others(
     assert (await client.get("c/same")).kvs[0].version == 1
 
 
-async def test_format_is_refused_for_a_directory(kvctl: Kvctl, tmp_path: Path) -> None:
-    refused = await kvctl("import", str(tmp_path), "--prefix=c/", "--format=yaml")
-    assert (refused.code, "--format does not apply to a directory" in refused.err) == (1, True)
+async def test_import_does_not_take_a_leased_key_for_stored(client: Client, kvctl: Kvctl, file: str) -> None:
+    lease = (await client.lease_grant(1000)).id
+    await client.put("c/same", "1", lease=lease)
+    done = await kvctl("import", file, "--prefix=c/", "-w", "json")
+    assert (done.documents[0]["acknowledged"], '"c/same"' in done.err) == (2, True)
+    await kvctl("import", file, "--prefix=c/", "--leased=keep")
+    await client.lease_revoke(lease)
+    assert (await client.get("c/same")).value == b"1"
+
+
+@pytest.mark.parametrize(("permission", "keys"), [("write", "c/"), ("readwrite", "c/n")])
+async def test_import_needs_no_permission_to_read_its_prefix(
+    client: Client, kvctl: Kvctl, tmp_path: Path, permission: Any, keys: str
+) -> None:
+    for name in ("root", "ann"):
+        await client.auth.user_add(name, "pw")
+        await client.auth.role_add(name)
+        await client.auth.user_grant_role(name, name)
+    await client.auth.role_grant_permission("ann", permission, keys, prefix=True)
+    await client.auth.enable()
+    (file := tmp_path / "c.env").write_text("new=2\n")
+    done = await kvctl("--user=ann:pw", "import", str(file), "--prefix=c/")
+    assert (done.code, "may not read" in done.err) == (0, True)
+    assert (await kvctl("--user=root:pw", "get", "c/new", "--raw")).out == "2"
+
+
+async def test_options_for_a_file_are_refused_for_a_directory(kvctl: Kvctl, tmp_path: Path) -> None:
+    (folder := tmp_path / "empty").mkdir()
+    options = ("--format=yaml", "--encoding=cp1250", "--separator=.", "--document=1", "--key-column=a", "--base64")
+    for option in (*options, "--value-column=b"):
+        refused = await kvctl("import", str(folder), "--prefix=c/", option)
+        assert (refused.code, f"{option.partition('=')[0]} does not apply to a directory" in refused.err) == (1, True)
