@@ -17,7 +17,7 @@ from raft.types import Entry, EntryKind
 
 log = structlog.get_logger(__name__)
 
-# These limits apply to each message. That for a user keeps one flood from hiding everybody else.
+# These limits apply to each message. That for a user, or else a host, keeps one flood from hiding everybody else.
 PERIOD_SECONDS: Final = 10.0
 LINES_MAX: Final = 20
 USER_LINES_MAX: Final = 5
@@ -29,18 +29,27 @@ class RequestLog:
         self._auth = auth
         self._now = now
         self._period_ends = 0.0
-        self._lines: Counter[str | tuple[str, str]] = Counter()  # in this period, by message, and by message and user
+        self._lines: Counter[str | tuple[str, str]] = Counter()  # in this period, by message, and by message and source
         self._skipped: Counter[str] = Counter()  # by message, since its last line
 
     def slow_call(self, method: str, call: Call, seconds: float, has_waited: bool) -> None:
-        user = user_of(self._auth, call)
+        user, source = self._identify(call)
         fields = {"size": len(call.request), "waited" if has_waited else "took": round(seconds, 3)}
-        self._log("slow request", user, lambda: _fields(method, user, call, accesses_in(method, call.request)) | fields)
+        accesses = accesses_in(method, call.request)
+        self._log("slow request", source, lambda: _fields(method, user, call, accesses) | fields)
 
     def denied(self, method: str, caller: Caller, request: bytes) -> None:
-        user = user_of(self._auth, caller)
+        user, source = self._identify(caller)
         refused = (access for access in accesses_in(method, request) if self._is_refused(user, access))
-        self._log("permission denied", user, lambda: _fields(method, user, caller, refused))
+        self._log("permission denied", source, lambda: _fields(method, user, caller, refused))
+
+    def _identify(self, caller: Caller) -> tuple[str, str]:
+        """Return the caller's user, and the source for whose limit its lines count."""
+        try:
+            user = user_of(self._auth, caller)
+            return user, user or caller.peer.rpartition(":")[0]
+        except Exception:  # the call may have ended, and this may run in the middle of apply, which must not fail
+            return "", ""
 
     def _is_refused(self, user: str, access: Access) -> bool:
         table = self._auth.table
@@ -49,16 +58,16 @@ class RequestLog:
 
     def slow_apply(self, entries: list[Entry], seconds: float) -> None:
         fields = {"took": round(seconds, 3), "index": entries[-1].index, "entries": len(entries)}
-        self._log("slow apply", "", lambda: fields | _largest_request(max(entries, key=lambda entry: len(entry.data))))
+        self._log("slow apply", "", lambda: fields | _contents(entries))
 
-    def _log(self, message: str, user: str, describe: Callable[[], dict[str, Any]]) -> None:
+    def _log(self, message: str, source: str, describe: Callable[[], dict[str, Any]]) -> None:
         if self._now() >= self._period_ends:
             self._period_ends = self._now() + PERIOD_SECONDS
             self._lines.clear()
-        if self._lines[message] >= LINES_MAX or self._lines[message, user] >= USER_LINES_MAX:
+        if self._lines[message] >= LINES_MAX or self._lines[message, source] >= USER_LINES_MAX:
             self._skipped[message] += 1
             return
-        self._lines.update([message, (message, user)])
+        self._lines.update([message, (message, source)])
         try:
             log.warning(message, **describe(), skipped=self._skipped.pop(message, 0))
         except Exception:  # this may run in the middle of apply, which must not fail
@@ -69,9 +78,13 @@ def _fields(method: str, user: str, caller: Caller, accesses: Iterator[Access]) 
     return {"method": method[1:], "user": user, "address": address_of(caller.peer), "key": str(next(accesses, ""))}
 
 
-def _largest_request(entry: Entry) -> dict[str, Any]:
-    if entry.kind is not EntryKind.COMMAND or not (requests := decode_batch_unchecked(entry.data).requests):
-        return {}
-    request = max(requests, key=lambda request: request.ByteSize())
+def _contents(entries: list[Entry]) -> dict[str, Any]:
+    """Count the requests by kind. Nothing tells which of several took the time, so only a lone one is named."""
+    batches = (decode_batch_unchecked(entry.data) for entry in entries if entry.kind is EntryKind.COMMAND)
+    requests = [request for batch in batches for request in batch.requests]
+    fields: dict[str, Any] = {"ops": dict(Counter(str(request.WhichOneof("op")) for request in requests))}
+    if len(requests) != 1:
+        return fields
+    [request] = requests
     key = str(next(named_accesses(request, "write"), ""))
-    return {"op": request.WhichOneof("op"), "user": request.user, "key": key, "size": request.ByteSize()}
+    return fields | {"user": request.user, "key": key, "size": request.ByteSize()}

@@ -108,8 +108,9 @@ class WaitingRoom:
                 group = LaneGroup(self)
                 self._groups.append(group)
             window = Window(self.host.clocks, calls_max)
-            window.slow_seconds = self.host.slow_seconds
-            window.on_slow = partial(self.note_time, name)
+            if calls_max is None:  # the other lanes hold streams, or long reads, which report their own time
+                window.slow_seconds = self.host.slow_seconds
+                window.on_slow = partial(self.note_time, name)
             self.lanes[name] = group.lanes[name] = Lane(self, group, name, handler, window)
         return self.lanes[name]
 

@@ -37,7 +37,7 @@ class WorkClocks(NamedTuple):
 class Window:
     def __init__(self, clocks: WorkClocks, calls_max: int | None = None) -> None:
         """`calls_max` fixes the window, for work that is bounded by its memory and shares the time in slices."""
-        self._clocks = clocks
+        self.clocks = clocks
         self._is_fixed = calls_max is not None
         self._measured_at = 0.0
         self._late_at = -math.inf  # when a late batch has last finished
@@ -48,7 +48,7 @@ class Window:
         self.used = 0
         self.on_leave: Callable[[], None] | None = None
         self.slow_seconds = math.inf
-        # Gets the last call of a batch that has taken longer than that, and the batch's seconds.
+        # Gets each call that has held its place for longer than that, and its seconds.
         self.on_slow: Callable[[Any, float], None] = lambda call, seconds: None
 
     def free(self, now: float) -> float:
@@ -68,22 +68,19 @@ class Window:
     def enter(self, calls: int, weight: int, now: float) -> "Place":
         """Count a batch of calls as in progress."""
         call_weight = weight // calls
-        place = Place(self, calls, call_weight, now, self._clocks.computed(), self._entered - self.used)
+        place = Place(self, calls, call_weight, now, self.clocks.computed(), self._entered - self.used)
         self._places[place] = None
         self._entered += calls * call_weight
         self.used += calls * call_weight
         return place
 
-    def measure(self, place: "Place", last_call: object) -> None:
+    def measure(self, place: "Place", now: float) -> None:
         """Resize the window by the time that a finished batch has taken."""
         del self._places[place]
-        now = self._clocks.now()
         self._batch_seconds = now - place.since
         if self._is_fixed:
             return
-        if self._batch_seconds > self.slow_seconds and last_call is not None:
-            self.on_slow(last_call, self._batch_seconds)
-        cpu_seconds = (self._clocks.computed() - place.computed_before) / _NS_PER_SECOND
+        cpu_seconds = (self.clocks.computed() - place.computed_before) / _NS_PER_SECOND
         lateness = min(self._batch_seconds / PROMPT_SECONDS, cpu_seconds / PROMPT_CPU_SECONDS)
         finished = self._entered - self.used - place.finished_before
         measured = INCREMENT + finished / max(lateness, 1 / GROWTH_MAX)
@@ -125,12 +122,15 @@ class Place:
         self.finished_before = finished_before
 
     def leave(self, call: object = None) -> None:
+        window = self._window
+        now = window.clocks.elapsed() / _NS_PER_SECOND  # `clocks.now` would add a Python call to every request
+        if now - self.since > window.slow_seconds and call is not None:
+            window.on_slow(call, now - self.since)
         if not self.calls:  # the place has been reclaimed
             return
-        window = self._window
         window.used -= self._call_weight
         self.calls -= 1
         if not self.calls:
-            window.measure(self, call)
+            window.measure(self, now)
         if window.on_leave is not None:
             window.on_leave()

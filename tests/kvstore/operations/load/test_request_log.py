@@ -17,10 +17,13 @@ from kvstore.common.accesses import Access
 from kvstore.errors import KvError
 from kvstore.kvctl.failures import explain
 from kvstore.operations.load.request_log import LINES_MAX, PERIOD_SECONDS, USER_LINES_MAX, RequestLog
-from kvstore.pb.rpc_pb2 import PutRequest
+from kvstore.pb.command_pb2 import RequestBatch
+from kvstore.pb.rpc_pb2 import DeleteRangeRequest, PutRequest
 from kvstore.pb.v3lock_pb2 import LockRequest
 from kvstore.rpc.server.origin import LocalCall, Origin
 from kvstore.settings.config import resolve
+from kvstore.store.state.command import FORMAT
+from raft.types import EntryKind
 from tests.kvstore.store.live import Live, LiveMember, drop_entries
 from tests.support.waiting import until
 
@@ -81,7 +84,33 @@ async def test_slow_requests_are_logged_with_their_callers_and_keys(ann: Client,
         assert address.startswith("127.0.0.1:")
         assert (size > 1600) == (key == "ann/a")
         assert took >= 0
-    assert ("put", "ann", "ann/a") in lines(logs, "slow apply", "op", "user", "key")
+    assert ({"put": 1}, "ann", "ann/a") in lines(logs, "slow apply", "ops", "user", "key")
+
+
+async def test_each_slow_call_of_a_batch_is_logged(member: LiveMember, ann: Client, logs: Logs) -> None:
+    await ann.put("ann/a", "")
+    origin = Origin({"token": ann._pool.credentials.token})
+    calls = [LocalCall(PutRequest(key=key).SerializeToString(), origin) for key in (b"ann/costly", b"ann/cheap")]
+    member.server.waiting_room.lanes["/etcdserverpb.KV/Put"].enter(calls)
+    await until(lambda: ("ann/cheap",) in lines(logs, "slow request", "key"), "the last put is logged")
+    assert ("ann/costly",) in lines(logs, "slow request", "key")
+
+
+async def test_call_that_has_hung_for_so_long_that_it_lost_its_place_is_logged(member: LiveMember, logs: Logs) -> None:
+    window = member.server.waiting_room.lane("/etcdserverpb.KV/DeleteRange").window
+    call = LocalCall(DeleteRangeRequest(key=b"hung").SerializeToString(), Origin()).holding(window.enter(1, 1, now=0))
+    window.reclaim(before=1)
+    call.leave_place()
+    assert ("hung",) in lines(logs, "slow request", "key")
+
+
+def test_slow_apply_of_several_requests_blames_none_of_them(logs: Logs) -> None:
+    costly = {"user": "ann", "delete_range": {"key": b"a", "range_end": b"z"}}
+    cheap = {"user": "bob", "put": {"key": b"bob/a", "value": SECRET.encode()}}
+    batches = [RequestBatch(format=FORMAT, requests=requests) for requests in ([costly], [cheap, cheap])]
+    entries = [Mock(kind=EntryKind.COMMAND, index=7, data=batch.SerializeToString()) for batch in batches]
+    RequestLog(Mock(), lambda: 0).slow_apply(entries, 1)
+    assert lines(logs, "slow apply", "ops", "user", "key") == [({"delete_range": 1, "put": 2}, None, None)]
 
 
 async def test_slow_request_keeps_its_address_after_its_client_has_gone(tmp_path: Path, logs: Logs, unlimited) -> None:
@@ -176,6 +205,21 @@ async def test_denial_reveals_no_key_that_the_caller_has_not_named(member: LiveM
         await root.put("hidden", "", lease=lease.id)
     with pytest.raises(PermissionDenied, match=f"^{DENIED}$"):
         await ann.lease_revoke(lease.id)
+
+
+async def test_callers_without_a_user_are_limited_by_their_hosts(logs: Logs) -> None:
+    log = RequestLog(Mock(identify=lambda _: Mock(user="")), lambda: 0)
+    for peer in [*(f"ipv4:127.0.0.1:{port}" for port in range(100)), "ipv4:127.0.0.2:1"]:
+        log.slow_call("/etcdserverpb.KV/Put", LocalCall(b"", Origin(peer=peer)), 1, has_waited=False)
+    assert lines(logs, "slow request", "address")[USER_LINES_MAX:] == [("127.0.0.2:1",)]
+
+
+async def test_caller_that_cannot_be_identified_does_not_fail_apply() -> None:
+    log = RequestLog(Mock(identify=Mock(side_effect=RuntimeError)), lambda: 0)
+    with capture_logs() as logs:
+        for _ in range(100):
+            log.slow_call("/etcdserverpb.KV/Put", LocalCall(b"", Origin()), 1, has_waited=False)
+    assert lines(logs, "slow request", "user") == [("",)] * USER_LINES_MAX
 
 
 async def test_flood_of_one_user_neither_fills_the_log_nor_hides_others(logs: Logs) -> None:
