@@ -163,7 +163,7 @@ class Client(
         prefix: the prefix. The view's `value` is a read-only mapping from the rest of each key, as text, to its bytes.
         model: a dataclass or a pydantic model, of which `value` is then an instance. Both need pydantic 2.
 
-        Entering raises if the keys cannot be read, or `InvalidValue`. After that, the view outlasts every failure.
+        Entering raises if the keys cannot be read or watched, or `InvalidValue`. After that, it outlasts every failure.
         """
         return View(self, to_bytes(prefix), model, self._views)
 

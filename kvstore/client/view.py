@@ -7,7 +7,6 @@ one that was sent at 12:00:05 returns revision 40, then a view that has reached 
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import closing, suppress
-from time import monotonic
 from typing import Any, Final, Generic, Self, TypeVar
 
 from kvstore.client.calls.endpoints import with_jitter
@@ -19,10 +18,15 @@ from kvstore.client.view_types import converter
 from kvstore.client.watch import Watch, watch_request
 from kvstore.client.watch_hub import WatchHub
 from kvstore.common import timeouts
+from kvstore.common.boot_clock import time_since_boot
 
 T = TypeVar("T")
 CHECK_SECONDS: Final = 1.0  # the pause between two checks, and before the view starts over
 log: Final = Logger(__name__)
+
+
+def _now() -> float:
+    return time_since_boot() / 1e9  # a value also ages while the machine sleeps
 
 
 class View(Generic[T]):
@@ -75,7 +79,7 @@ class View(Generic[T]):
     @property
     def staleness(self) -> float:
         """The seconds since `value` was last known to be current. It has every write acknowledged before then."""
-        return monotonic() - self._current_at
+        return _now() - self._current_at
 
     async def changed(self, previous: T, timeout: float | None = None) -> T:
         """Return `value` once it is not `previous`. Raises `TimeoutError`, or `WatchCanceled` if the view is closed."""
@@ -104,17 +108,16 @@ class View(Generic[T]):
 
     async def _follow(self) -> None:
         """Read the prefix and apply its changes. Returns if a restored cluster has replaced the one that was read."""
-        sent_at = monotonic()
+        sent_at = _now()
         result = await self._client.get(self._prefix, prefix=True)
         cluster_id = result.header.cluster_id
         self._keys = {self._name_of(kv.key): kv.value for kv in result.kvs}
         self._position = result.header.revision
         self._check = (self._position, sent_at)
         del result  # it would keep the first values in memory
-        self._show_keys()
 
-        request = watch_request(self._prefix, prefix=True, start_revision=self._position + 1, progress_notify=True)
-        async with Watch(self._hub, request, self._client._calls.timeout) as watch:
+        with closing(await self._open_watch()) as watch:
+            self._show_keys()
             checking = asyncio.create_task(self._check_regularly(watch, cluster_id), name="view checks")
             try:
                 async for response in watch:
@@ -123,6 +126,17 @@ class View(Generic[T]):
                     self._apply(response.events, response.header, watch.next_revision)
             finally:
                 checking.cancel()
+
+    async def _open_watch(self) -> Watch:
+        """Watch from the keys that were read. A refusal, as by a quota, must not make the view read them in a loop."""
+        request = watch_request(self._prefix, prefix=True, start_revision=self._position + 1, progress_notify=True)
+        while True:
+            watch = await Watch(self._hub, request, self._client._calls.timeout).__aenter__()
+            if watch._error is None or watch.was_permitted or isinstance(watch._error, Compacted):
+                return watch
+            watch.close()
+            self._report(watch._error)
+            await asyncio.sleep(with_jitter(CHECK_SECONDS))
 
     def _apply(self, events: tuple[Event, ...], header: Header, next_revision: int) -> None:
         for event in events:
@@ -139,7 +153,7 @@ class View(Generic[T]):
             while True:
                 await asyncio.sleep(CHECK_SECONDS)
                 position = self._position
-                sent_at = monotonic()
+                sent_at = _now()
                 try:
                     header = (await self._client.get(self._prefix or b"\0", count_only=True)).header
                 except ClientError as error:  # the watch resumes by itself, so the keys need not be read again

@@ -4,8 +4,10 @@ import asyncio
 import os
 import shutil
 import threading
+import time
 from dataclasses import dataclass
 from time import monotonic
+from unittest.mock import Mock, call
 
 import pytest
 
@@ -240,6 +242,48 @@ async def test_a_denied_view_raises_at_first_and_later_recovers(single):
             await operator.auth.user_grant_role("ann", "own")
             assert await value_at(view, revision) == {"k": b"1"}
             await confirmed(view)
+
+
+async def test_a_refused_watch_raises_at_first_and_later_causes_no_reads(single, monkeypatch):
+    await set_up(single)
+    async with root(single) as operator, Client(single.endpoints, user="ann", password=ANN) as ann:
+        await operator.set_user_quota("ann", max_watches=2)
+        async with ann.view("a/") as view:
+            async with ann.watch("a/other"):
+                with pytest.raises(errors.ClientError, match="may have 2 open watches"):
+                    await ann.view("a/").__aenter__()
+
+                await operator.set_user_quota("ann", max_watches=1)
+                monkeypatch.setattr(ann, "get", get := Mock(wraps=ann.get))
+                monkeypatch.setattr(view._hub, "add", add := Mock(wraps=view._hub.add))
+                view._hub._fail_all(errors.Compacted("the view must start over"))
+                await until(lambda: add.call_count > 3)
+                assert "may have 1 open watches" in str(view.error)
+                assert get.call_args_list.count(call(b"a/", prefix=True)) == 1
+                revision = (await operator.put("a/k", "1")).header.revision
+            await operator.set_user_quota("ann", max_watches=2)
+            assert await value_at(view, revision) == {"k": b"1"}
+            await confirmed(view)
+
+
+async def test_a_compaction_between_the_read_and_the_watch_is_no_refusal(client, monkeypatch):
+    def compact_first(watch):
+        monkeypatch.setattr(view._hub, "add", add)
+        watch.failed(errors.Compacted("compacted"))
+
+    view = client.view("between/")
+    add = view._hub.add
+    monkeypatch.setattr(view._hub, "add", compact_first)
+    async with view:
+        assert await reached(view, client.put("between/a", "1")) == {"a": b"1"}
+
+
+async def test_staleness_counts_the_sleep_of_the_machine(client, monkeypatch):
+    clock = time.clock_gettime_ns
+    async with client.view("sleep/") as view:
+        with monkeypatch.context() as patch:
+            patch.setattr(time, "clock_gettime_ns", lambda id_: clock(id_) + (id_ == time.CLOCK_BOOTTIME) * 10**12)
+            assert view.staleness >= 1000
 
 
 async def test_a_view_on_a_member_that_is_cut_off_does_not_claim_to_be_current(tmp_path):
