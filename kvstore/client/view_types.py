@@ -14,7 +14,10 @@ def converter(prefix: bytes, model: Any) -> Callable[[dict[str, bytes]], Any]:
         return MappingProxyType
     if prefix and not prefix.endswith(b"/"):  # no name would match a field, and each field would get its default
         raise ValueError(f"the prefix of a view with a model must end with '/', unlike {prefix!r}")
-    from pydantic import TypeAdapter, ValidationError  # only a view with a model needs pydantic
+    try:
+        from pydantic import TypeAdapter, ValidationError
+    except ImportError as error:
+        raise ImportError("a view with a dataclass or a model needs pydantic 2: pip install pydantic") from error
 
     adapter = TypeAdapter(model)
 

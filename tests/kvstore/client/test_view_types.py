@@ -92,5 +92,5 @@ def test_a_prefix_without_a_final_slash_is_refused():
 
 def test_missing_pydantic_is_named(monkeypatch):
     monkeypatch.setitem(sys.modules, "pydantic", None)
-    with pytest.raises(ImportError, match="pydantic"):
+    with pytest.raises(ImportError, match="pip install pydantic"):
         converter(b"app/", Server)
