@@ -27,7 +27,7 @@ from bench.cpu import cpu_seconds
 from bench.large import put_directly, random_value
 from bench.messages import PUT, RANGE, Keys, field
 from bench.report import commit, markdown
-from kvstore.operations.checks.periodic_check import POLL_SECONDS, START_SECONDS
+from kvstore.operations.consistency.periodic_check import POLL_SECONDS, START_SECONDS
 from kvstore.pb.peer_pb2 import CheckRequest, CheckResponse
 from kvstore.pb.rpc_pb2 import RangeRequest
 from kvstore.store.data.folders import StateFolders

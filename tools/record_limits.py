@@ -9,7 +9,8 @@ from typing import Final
 
 from kvstore.auth import manage
 from kvstore.client import topics as client_topics
-from kvstore.common import descriptors, durations, idempotency, memory_budget, task_rules, topics, transactions
+from kvstore.common import descriptors, durations, idempotency, memory_budget, transactions
+from kvstore.common.queues import task_rules, topics
 from kvstore.common.sizes import REQUEST_BYTES_CEILING
 from kvstore.kvctl import txn_language
 from kvstore.operations.backup.complete import codec

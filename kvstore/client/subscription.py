@@ -37,9 +37,9 @@ from kvstore.client.topics.ordered.turn import Turn
 from kvstore.client.topics.session import SubscriptionSession
 from kvstore.client.topics.spans import ConsumerSpans
 from kvstore.client.types import Bytes, Change, Message, key_range
-from kvstore.common.offsets import END_OF_REVISION
+from kvstore.common.queues.offsets import END_OF_REVISION
+from kvstore.common.queues.topics import pattern_prefix
 from kvstore.common.reserved import SUBSCRIPTION_KEYS
-from kvstore.common.topics import pattern_prefix
 from kvstore.pb.rpc_pb2 import Compare
 from kvstore.pb.tasks_pb2 import Task
 

@@ -15,8 +15,8 @@ from typing import Final
 
 from kvstore.client.durations import InvalidOption
 from kvstore.client.logs import Logger
-from kvstore.common.task_rules import GENERATED_ID_AGE_NS_MAX, SIGNAL_NAME_BYTES_MAX, is_generated_at
-from kvstore.common.task_rules import new_id as new_id  # noqa: PLC0414
+from kvstore.common.queues.task_rules import GENERATED_ID_AGE_NS_MAX, SIGNAL_NAME_BYTES_MAX, is_generated_at
+from kvstore.common.queues.task_rules import new_id as new_id  # noqa: PLC0414
 from kvstore.pb.tasks_pb2 import Task, TaskCompleteRequest
 
 log = Logger(__name__)

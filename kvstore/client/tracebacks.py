@@ -16,7 +16,7 @@ from collections.abc import Iterable
 from traceback import TracebackException, format_tb
 from typing import Final
 
-from kvstore.common.task_rules import ERROR_LENGTH_MAX, shorten
+from kvstore.common.queues.task_rules import ERROR_LENGTH_MAX, shorten
 
 # The maximum length of an exception's message, or of any other single part of a stored error.
 MESSAGE_LENGTH_MAX: Final = 2000

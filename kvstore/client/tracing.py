@@ -38,8 +38,8 @@ from typing import Any, Final, TypeAlias
 from kvstore.client.calls import Calls
 from kvstore.client.calls.kept_keys import Kept, kept_keys
 from kvstore.client.logs import Logger, log_once
-from kvstore.common import topics
-from kvstore.common.task_rules import HANDLER_BYTES_MAX, HEADER_BYTES_MAX, HEADERS_MAX
+from kvstore.common.queues import topics
+from kvstore.common.queues.task_rules import HANDLER_BYTES_MAX, HEADER_BYTES_MAX, HEADERS_MAX
 from kvstore.common.transactions import AnyPut, AnyTxn, all_ops, txn_of
 from kvstore.pb.rpc_pb2 import PutRequest
 from kvstore.pb.tasks_pb2 import Task, TaskCompleteRequest, TaskSubmitRequest

@@ -23,7 +23,7 @@ from typing import Any, Final, Literal, NoReturn, TypeAlias, TypedDict, Unpack, 
 from kvstore.client.durations import ChangedData, Duration, InvalidOption, duration_ms
 from kvstore.client.task_ids import check_name
 from kvstore.client.types import Bytes, key_range, to_bytes
-from kvstore.common import topics
+from kvstore.common.queues import topics
 from kvstore.common.transactions import AnyTxn, all_ops
 from kvstore.pb import keys_pb2, rpc_pb2
 from kvstore.pb.tasks_pb2 import Task

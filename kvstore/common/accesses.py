@@ -27,9 +27,9 @@ from itertools import islice
 from typing import Any, Final, NamedTuple
 
 from kvstore.common.key_ranges import range_bounds
+from kvstore.common.queues.topics import pattern_prefix
 from kvstore.common.reserved import QUEUE_KEYS, SUBSCRIPTION_KEYS, SUBSCRIPTION_QUEUE, TOPIC_KEYS, permission_key
 from kvstore.common.streams import event_range, version_key
-from kvstore.common.topics import pattern_prefix
 from kvstore.pb.tasks_pb2 import Subscription
 
 # Only this many nested messages of one request are described, because more would block the event loop.

@@ -16,10 +16,7 @@ DJANGO_KEYS: Final = "django/tasks/"
 # Queue names
 SUBSCRIPTION_QUEUE: Final = "kvstore/subscription/"  # followed by a consumer group's name
 MEMBER_QUEUE: Final = "kvstore/member/"  # followed by a member ID; for jobs that only that member runs
-
-# Scheduled backups
-BACKUP_QUEUE: Final = "kvstore/backup"
-BACKUPS_KEPT: Final = 7  # how many backups the job keeps by default
+BACKUP_QUEUE: Final = "kvstore/backup"  # for scheduled backups
 
 # Task ids
 QUALIFIED_ID: Final = "kvstore/id/"  # used after an ID clash, as kvstore/id/QUEUE_HASH/ID (task_rules.py)

@@ -16,7 +16,7 @@ from kvstore.common.failpoints import fail_async
 from kvstore.errors import KvError
 from kvstore.member.no_history import record_no_history
 from kvstore.operations.backup.etcd.save import SnapshotFiles
-from kvstore.operations.checks.corruption import CorruptionMonitor
+from kvstore.operations.consistency.corruption import CorruptionMonitor
 from kvstore.operations.defragment import Defragmenter
 from kvstore.operations.erasure.eraser import Eraser
 from kvstore.operations.erasure.local_erasure import LocalErasure

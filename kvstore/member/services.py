@@ -9,9 +9,9 @@ from kvstore.common.rpcs import Trait, with_trait
 from kvstore.errors import NOT_APPLIED, NOT_SUPPORTED_FOR_LEARNER, Code, KvError
 from kvstore.member.server import KvServer
 from kvstore.operations.audit.auditor import Auditor
-from kvstore.operations.jobs.worker import MemberJobs
 from kvstore.operations.load.request_log import RequestLog
 from kvstore.operations.load.top import Top
+from kvstore.operations.scheduled_jobs.worker import MemberJobs
 from kvstore.operations.services.history import HistoryService
 from kvstore.operations.services.maintenance import MaintenanceService
 from kvstore.operations.services.peers import PeersService

@@ -24,7 +24,7 @@ from kvstore.client.calls.idempotency import Limits
 from kvstore.client.errors import ClientError
 from kvstore.client.task_ids import is_generated
 from kvstore.client.types import TxnResult
-from kvstore.common.task_rules import PROGRESS_LENGTH_MAX, shorten
+from kvstore.common.queues.task_rules import PROGRESS_LENGTH_MAX, shorten
 from kvstore.pb.tasks_pb2 import Task, TaskJournalResponse
 from kvstore.tasks.attempt.outcome import Failure
 from kvstore.tasks.attempt.time_limit import TimeLimit

@@ -11,8 +11,14 @@ from typing import Any, Final, TypedDict
 
 from kvstore.client.durations import Duration, InvalidOption, duration_ms, time_ms
 from kvstore.client.task_ids import is_chosen
+from kvstore.common.queues.task_rules import (
+    FUNCTION_BYTES_MAX,
+    HEADER_BYTES_MAX,
+    HEADERS_MAX,
+    NAME_BYTES_MAX,
+    handler_problem,
+)
 from kvstore.common.reserved import QUALIFIED_ID, SUBSCRIPTION_QUEUE
-from kvstore.common.task_rules import FUNCTION_BYTES_MAX, HEADER_BYTES_MAX, HEADERS_MAX, NAME_BYTES_MAX, handler_problem
 from kvstore.pb.tasks_pb2 import Task, TaskHeader
 
 

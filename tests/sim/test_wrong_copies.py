@@ -10,8 +10,8 @@ from kvstore.auth.table import deleted_row, role_row, user_row
 from kvstore.client import Client
 from kvstore.common import levels
 from kvstore.errors import KvError
-from kvstore.operations.checks import periodic_check
-from kvstore.operations.checks.comparison import NOBODY
+from kvstore.operations.consistency import periodic_check
+from kvstore.operations.consistency.comparison import NOBODY
 from kvstore.operations.gateway.health import alarm_names as health_alarms
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.peer_pb2 import ListPeersResponse, OpenStateRequest, RepairRequest

@@ -14,7 +14,7 @@ from kvstore.client.history.retention import HistoryRetention, KeptHistory, Poli
 from kvstore.client.history.states import Differences, Past, PastKeys, differences_in, keys_in
 from kvstore.client.history.times import Time, nanoseconds
 from kvstore.client.types import Bytes, Change, key_range, to_bytes
-from kvstore.common.topics import topic_key
+from kvstore.common.queues.topics import topic_key
 from kvstore.errors import POLICY_CHANGED
 from kvstore.pb import history_pb2 as pb
 

@@ -9,7 +9,7 @@ from kvstore.client.task_ids import is_chosen
 from kvstore.client.tasks.base import TaskCallsBase
 from kvstore.client.tasks.records import QueueInfo, ScheduleInfo, SubscriptionInfo
 from kvstore.common import levels
-from kvstore.common.task_rules import DEFAULT_QUEUE
+from kvstore.common.queues.task_rules import DEFAULT_QUEUE
 from kvstore.pb import tasks_pb2 as pb
 from kvstore.pb.tasks_pb2 import Task
 

@@ -13,7 +13,7 @@ from copy import copy
 
 from kvstore.client.durations import InvalidOption
 from kvstore.client.task_ids import is_generated
-from kvstore.common.task_rules import asked_id
+from kvstore.common.queues.task_rules import asked_id
 from kvstore.pb.tasks_pb2 import Task
 
 

@@ -13,7 +13,7 @@ from kvstore.client.errors import NotFound, PermissionDenied
 from kvstore.client.tasks.finding import FindingCalls
 from kvstore.client.tasks.group_ids import chosen_ids, member_ids
 from kvstore.client.tasks.records import JournalEntry, TaskInfo
-from kvstore.common.task_rules import qualified
+from kvstore.common.queues.task_rules import qualified
 from kvstore.pb import tasks_pb2 as pb
 
 

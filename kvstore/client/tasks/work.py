@@ -10,7 +10,7 @@ from kvstore.client.calls.endpoints import EndpointPool
 from kvstore.client.calls.level_check import check_level, has_floor
 from kvstore.client.calls.resumption import Resumption, requests_from
 from kvstore.client.errors import ClientError, Unavailable
-from kvstore.common.task_rules import needs_start
+from kvstore.common.queues.task_rules import needs_start
 from kvstore.pb import tasks_pb2 as pb
 
 CONNECT_SECONDS: Final = 2.0

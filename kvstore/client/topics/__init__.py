@@ -1,4 +1,4 @@
-"""Topics and event streams, which are stored as ordinary keys (kvstore/common/topics.py).
+"""Topics and event streams, which are stored as ordinary keys (kvstore/common/queues/topics.py).
 
 publishing.py     publish, topics, append and read_stream
 subscribing.py    subscribe, consume and dead_letters

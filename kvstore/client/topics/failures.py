@@ -6,7 +6,7 @@ from typing import Final
 from kvstore.client.errors import ClientError, NoSpace, RateLimited, SessionExpired, Unavailable
 from kvstore.client.logs import Logger
 from kvstore.client.tracebacks import stored_error
-from kvstore.common.task_rules import ERROR_LENGTH_MAX, shorten
+from kvstore.common.queues.task_rules import ERROR_LENGTH_MAX, shorten
 
 log = Logger(__name__)
 

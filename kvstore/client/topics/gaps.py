@@ -25,7 +25,7 @@ from kvstore.client.errors import (
 from kvstore.client.history import CaughtUp, follow_lists
 from kvstore.client.topics.options import OnGap
 from kvstore.client.types import Change
-from kvstore.common.offsets import END_OF_REVISION, Offset, next_revision
+from kvstore.common.queues.offsets import END_OF_REVISION, Offset, next_revision
 from kvstore.common.reserved import SUBSCRIPTION_QUEUE
 from kvstore.pb.history_pb2 import FollowRequest, Place
 from kvstore.pb.tasks_pb2 import TaskAttempt, TaskSkipPrunedRequest, TaskSkipPrunedResponse

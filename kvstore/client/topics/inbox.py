@@ -33,7 +33,7 @@ from kvstore.client.topics.receiver import BufferedGap, Receiver
 from kvstore.client.topics.session import SubscriptionSession
 from kvstore.client.topics.throttling import T
 from kvstore.client.types import Message
-from kvstore.common.task_rules import runs_at_most_once
+from kvstore.common.queues.task_rules import runs_at_most_once
 from kvstore.pb.tasks_pb2 import TaskAttempt
 
 SLOW_ACK_SECONDS: Final = 0.1  # an acknowledgement that takes longer than this is slow

@@ -22,9 +22,9 @@ from kvstore.client.errors import (
 from kvstore.client.kv import KeysAndLeases
 from kvstore.client.topics.event_streams import EventStream
 from kvstore.client.types import Bytes, GetResult, StreamEvent, TxnResult, prefix_end
+from kvstore.common.queues.topics import id_key, split_key
 from kvstore.common.reserved import TOPIC_KEYS
 from kvstore.common.streams import EVENTS_MAX
-from kvstore.common.topics import id_key, split_key
 from kvstore.pb.keys_pb2 import TopicsRequest
 from kvstore.pb.rpc_pb2 import Compare, PutRequest
 

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Final, cast
 
 from kvstore.client.types.drafts import draft_class
 from kvstore.client.types.events import Event
-from kvstore.common import topics
+from kvstore.common.queues import topics
 
 if TYPE_CHECKING:
     from kvstore.pb import history_pb2, tasks_pb2

@@ -16,7 +16,7 @@ from kombu.message import Message
 from kvstore.client import Client
 from kvstore.client.background_loop import loop_thread
 from kvstore.client.logs import Logger
-from kvstore.common.task_rules import CAPACITY_MAX
+from kvstore.common.queues.task_rules import CAPACITY_MAX
 from kvstore.contrib.celery.connection import Connection
 from kvstore.contrib.celery.keeper import ConsumerKeeper
 from kvstore.contrib.celery.messages import decode

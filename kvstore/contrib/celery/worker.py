@@ -20,7 +20,7 @@ from kvstore.client.logs import Logger
 from kvstore.client.recipes.session import Session
 from kvstore.client.tasks.work import WorkStream
 from kvstore.common import timeouts
-from kvstore.common.task_rules import CAPACITY_MAX
+from kvstore.common.queues.task_rules import CAPACITY_MAX
 from kvstore.contrib.celery.clients import RETRY_SECONDS
 from kvstore.contrib.celery.errors import for_kombu
 from kvstore.contrib.celery.inbox import Inbox

@@ -13,7 +13,7 @@ from typing import Any, final
 from asgiref.sync import async_to_sync, iscoroutinefunction
 
 from kvstore.client.logs import Logger, log_once
-from kvstore.common.task_rules import RETRIES
+from kvstore.common.queues.task_rules import RETRIES
 from kvstore.contrib.django import records
 from kvstore.contrib.django.api import base, normalize_json, signals
 from kvstore.contrib.django.backend import KvstoreBackend

@@ -16,7 +16,7 @@ from pydantic_ai import durable_exec as durable
 from pydantic_ai.tools import AgentDepsT
 
 from kvstore.client.durations import duration_ms
-from kvstore.common.task_rules import BACKOFF_MAX_MS
+from kvstore.common.queues.task_rules import BACKOFF_MAX_MS
 from kvstore.contrib.pydantic_ai.keys import assign_agent_run_key
 from kvstore.contrib.pydantic_ai.steps import StepBackend
 from kvstore.tasks import workflows

@@ -10,12 +10,13 @@ import typer
 
 from kvstore.client.errors import DeadlineExceeded
 from kvstore.client.task_states import FINISHED
-from kvstore.common.reserved import BACKUP_QUEUE, BACKUPS_KEPT
+from kvstore.common.reserved import BACKUP_QUEUE
 from kvstore.kvctl.commands.check import check, write_labelled
 from kvstore.kvctl.commands.task.output import note
 from kvstore.kvctl.context import NoFields
 from kvstore.kvctl.failures import Failure
 from kvstore.kvctl.formats import escaped
+from kvstore.operations.scheduled_jobs import BACKUPS_KEPT
 
 if TYPE_CHECKING:
     from kvstore.client import Client

@@ -8,7 +8,7 @@ import typer
 
 from kvstore.client.types import Change, Message
 from kvstore.common.durations import parse_duration
-from kvstore.common.topics import foreign_syntax, topic_key
+from kvstore.common.queues.topics import foreign_syntax, topic_key
 from kvstore.kvctl.arguments import Headers, parse_headers, value_bytes
 from kvstore.kvctl.changes import Partial, from_arguments, iso_time, point_option
 from kvstore.kvctl.commands.access.quota import BYTES_MAX, byte_limit

@@ -15,8 +15,8 @@ from kvstore.common.idempotency import RETENTION_MS
 from kvstore.errors import MEMBER_NOT_FOUND, Code, KvError
 from kvstore.operations.backup.complete.archive import KIND, Header
 from kvstore.operations.backup.complete.codec import Decoder
-from kvstore.operations.checks.comparison import NOBODY
-from kvstore.operations.checks.corruption import CorruptionMonitor
+from kvstore.operations.consistency.comparison import NOBODY
+from kvstore.operations.consistency.corruption import CorruptionMonitor
 from kvstore.operations.erasure.eraser import Eraser
 from kvstore.operations.load.top import Top
 from kvstore.operations.overview import Overview

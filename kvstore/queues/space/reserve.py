@@ -30,8 +30,8 @@ import structlog
 from google.protobuf.message import DecodeError
 
 from kvstore.auth.table import Identity
+from kvstore.common.queues.topics import topic_prefix
 from kvstore.common.reserved import SUBSCRIPTION_QUEUE, TOPIC_KEYS
-from kvstore.common.topics import topic_prefix
 from kvstore.errors import KvError
 from kvstore.pb.command_pb2 import Request
 from kvstore.queues.space import refusals

@@ -9,8 +9,8 @@ from collections import defaultdict
 from itertools import pairwise
 from typing import Final, NamedTuple, final
 
+from kvstore.common.queues.topics import topic_prefix
 from kvstore.common.reserved import TOPIC_KEYS
-from kvstore.common.topics import topic_prefix
 from kvstore.store.state.mvcc import schema
 from kvstore.store.state.mvcc.encoding import event_key, event_kv, is_delete
 from kvstore.store.state.mvcc.quotas import stored_bytes

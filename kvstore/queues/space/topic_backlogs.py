@@ -14,7 +14,7 @@ from collections import Counter
 from typing import Final, NamedTuple, final
 
 from kvstore.common.key_ranges import range_bounds
-from kvstore.common.topics import topic_prefix
+from kvstore.common.queues.topics import topic_prefix
 from kvstore.pb.history_pb2 import Change
 from kvstore.pb.tasks_pb2 import Subscription
 from kvstore.queues.space.tally import SeriesKey, Tally

@@ -2,7 +2,7 @@
 
 The newest message of a key is its value, which no compaction releases. So a topic whose keys do not repeat would grow
 without end. Deleting a key leaves its messages in the history, where subscriptions read them. These deletions have a
-special author, by which subscriptions to topics recognise and skip them (common/topics.py).
+special author, by which subscriptions to topics recognise and skip them (common/queues/topics.py).
 
 A deleted key's version counts from 0 again, so a full store spares a topic whose keys a write has compared
 (state/txn/compared_topics.py), or that has the policy `keep_keys`. If such a topic is large, the leader records that,
@@ -21,8 +21,8 @@ import structlog
 
 from kvstore.auth.table import MEMBER
 from kvstore.common import levels
+from kvstore.common.queues.topics import compared_key, topic_prefix
 from kvstore.common.reserved import RECLAIM, TOPIC_KEYS
-from kvstore.common.topics import compared_key, topic_prefix
 from kvstore.pb.command_pb2 import FullTopic, FullTopics, HistoryCommand
 from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.pb.rpc_pb2 import Compare, TxnRequest

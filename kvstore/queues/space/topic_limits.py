@@ -12,7 +12,7 @@ A new leader can repeat each step. The dropped messages leave the disk later (dr
 from collections.abc import Sequence
 from typing import Final, NamedTuple, final
 
-from kvstore.common.topics import topic_key
+from kvstore.common.queues.topics import topic_key
 from kvstore.pb.command_pb2 import HistoryCommand
 from kvstore.pb.quota_pb2 import TopicLimits
 from kvstore.queues.space.dropped_messages import record_topic_gaps

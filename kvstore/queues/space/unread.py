@@ -7,8 +7,8 @@ revisions say which history the subscription still needs. A task that has a copy
 from collections.abc import AsyncGenerator
 from typing import NamedTuple
 
+from kvstore.common.queues.task_rules import message_prefixes
 from kvstore.common.reserved import SUBSCRIPTION_QUEUE
-from kvstore.common.task_rules import message_prefixes
 from kvstore.pb.tasks_pb2 import FAILED, Delivery
 from kvstore.queues.state.tasks.ledger.deliveries import NO_DELAY, is_running
 from kvstore.queues.state.tasks.ledger.state import DELIVERIES

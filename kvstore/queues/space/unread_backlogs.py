@@ -12,8 +12,8 @@ from collections.abc import Iterable, Sequence
 from typing import Final, NamedTuple, final
 
 from kvstore.common.key_ranges import range_bounds
+from kvstore.common.queues.topics import topic_prefix
 from kvstore.common.reserved import TOPIC_KEYS
-from kvstore.common.topics import topic_prefix
 from kvstore.pb.tasks_pb2 import Subscription
 from kvstore.queues.space.tally import Series
 from kvstore.store.state.mvcc import schema

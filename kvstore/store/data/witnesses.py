@@ -4,8 +4,8 @@ Data is correct if the *witnesses* that have it are a majority of the voters and
 alone are not enough, since any restart can move a vote. Nor are the learners, which may be many and short-lived.
 
 A member that has built its state from the log is a witness. One that has installed a snapshot only repeats what its
-source has. So its *copy* is no witness until a comparison confirms it (operations/checks/periodic_check.py), or unless
-an operator has named the source. It still counts as a member, or a single witness could outvote all others.
+source has. So its *copy* is no witness until a comparison confirms it (operations/consistency/periodic_check.py), or
+unless an operator has named the source. It still counts as a member, or a single witness could outvote all others.
 
 A copy is known by the index of its snapshot, and DATA/confirmed holds that of the last confirmed one.
 """

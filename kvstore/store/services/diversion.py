@@ -21,8 +21,8 @@ A member whose store is below the lowest feature level that it serves (store/lev
 caller, except for logins, an operator's calls and serializable reads of keys. A new member is below that level until it
 has applied the cluster's first entry.
 
-A member that is isolated because its data is wrong (operations/checks/isolation.py) diverts every caller, except for
-logins and an operator's calls other than backups. It closes its open streams too.
+A member that is isolated because its data is wrong (operations/consistency/isolation.py) diverts every caller, except
+for logins and an operator's calls other than backups. It closes its open streams too.
 
 A member that is throttled to more than a tenth of a core is busy, not unfit. One that is still catching up after a
 restart lets etcd's clients wait, and fails /readyz.

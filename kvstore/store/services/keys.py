@@ -11,8 +11,8 @@ from typing import Final, final
 from kvstore.auth.requests import refuse_txn
 from kvstore.auth.table import Identity
 from kvstore.common.key_ranges import range_bounds
+from kvstore.common.queues.topics import topic_prefix
 from kvstore.common.reserved import TOPIC_KEYS
-from kvstore.common.topics import topic_prefix
 from kvstore.errors import KEY_NOT_PROVIDED, Code, KvError
 from kvstore.pb.keys_pb2 import (
     FindTtlRequest,

@@ -3,7 +3,7 @@
 from typing import Any
 
 from kvstore.auth.table import AuthTable, Identity
-from kvstore.common.topics import topic_key
+from kvstore.common.queues.topics import topic_key
 from kvstore.errors import Code, KvError
 from kvstore.pb import quota_pb2 as pb
 from kvstore.pb.quota_pb2_grpc import QuotasServicer

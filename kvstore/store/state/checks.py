@@ -14,9 +14,9 @@ from typing import Final
 
 from kvstore import errors
 from kvstore.common.durations import DURATION_MS_MAX
+from kvstore.common.queues.task_rules import SIGNAL_NAME_BYTES_MAX
 from kvstore.common.reserved import is_internal
 from kvstore.common.streams import STREAM_NAME_BYTES_MAX
-from kvstore.common.task_rules import SIGNAL_NAME_BYTES_MAX
 from kvstore.common.transactions import AnyOp, AnyPut, AnyTxn, appends_in
 from kvstore.common.urls import peer_url_problem, url_problem
 from kvstore.errors import Code, KvError

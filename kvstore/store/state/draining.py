@@ -19,7 +19,7 @@ Subscriptions are looked up by the name of their task queue, which is SUBSCRIPTI
 from typing import Final
 
 from kvstore.common import levels
-from kvstore.common.offsets import decode_offset
+from kvstore.common.queues.offsets import decode_offset
 from kvstore.common.reserved import SUBSCRIPTION_KEYS, SUBSCRIPTION_QUEUE
 from kvstore.common.transactions import AnyOp, AnyPut, AnyTxn, all_ops
 from kvstore.pb.kv_pb2 import KeyValue

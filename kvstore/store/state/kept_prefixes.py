@@ -2,7 +2,7 @@
 
 from typing import Final
 
-from kvstore.common.topics import topic_key
+from kvstore.common.queues.topics import topic_key
 from kvstore.errors import Code, KvError
 from kvstore.pb.command_pb2 import HistoryCommand, HistoryState
 from kvstore.pb.history_pb2 import KeptPrefix

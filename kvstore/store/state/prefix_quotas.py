@@ -9,7 +9,7 @@ its unfinished tasks, unread messages and dead letters.
 from typing import Final, NamedTuple, final
 
 from kvstore import errors
-from kvstore.common.offsets import offset_key
+from kvstore.common.queues.offsets import offset_key
 from kvstore.common.reserved import SUBSCRIPTION_KEYS, TOPIC_KEYS
 from kvstore.pb.quota_pb2 import PrefixQuota
 from kvstore.store.state.draining import OFFSET_BYTES_MAX

@@ -10,8 +10,8 @@ from typing import Final
 from kvstore import errors
 from kvstore.common import levels
 from kvstore.common.durations import DURATION_MS_MAX
+from kvstore.common.queues.topics import check_name, topic_key
 from kvstore.common.reserved import QUEUE_KEYS
-from kvstore.common.topics import check_name, topic_key
 from kvstore.errors import Code, KvError
 from kvstore.pb.quota_pb2 import (
     PrefixQuota,

@@ -4,8 +4,8 @@ import re
 from fnmatch import translate
 
 from kvstore.common.key_ranges import range_bounds
+from kvstore.common.queues.topics import split_key, topic_prefix
 from kvstore.common.reserved import SUBSCRIPTION_KEYS
-from kvstore.common.topics import split_key, topic_prefix
 from kvstore.pb.tasks_pb2 import Subscription
 from kvstore.store.state.mvcc import schema
 

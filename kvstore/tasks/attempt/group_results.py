@@ -13,8 +13,8 @@ from typing import Any, Final, NamedTuple, TypeAlias
 from kvstore.client.errors import NotFound, PermissionDenied
 from kvstore.client.tasks import TaskCalls, TaskInfo
 from kvstore.client.tasks.group_ids import chosen_ids, member_ids
+from kvstore.common.queues.task_rules import asked_id
 from kvstore.common.reserved import QUALIFIED_ID
-from kvstore.common.task_rules import asked_id
 from kvstore.pb.tasks_pb2 import Task
 from kvstore.tasks.connections import AppInterface
 from kvstore.tasks.errors import TaskCancelled, TaskFailed

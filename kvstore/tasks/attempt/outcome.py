@@ -7,7 +7,7 @@ from typing import Final, TypeAlias
 from kvstore.client.durations import ChangedData
 from kvstore.client.errors import NoSpace, RateLimited, RequestTooLarge
 from kvstore.client.tracebacks import full_traceback, stored_error
-from kvstore.common.task_rules import ERROR_LENGTH_MAX, shorten
+from kvstore.common.queues.task_rules import ERROR_LENGTH_MAX, shorten
 from kvstore.common.transactions import AnyTxn
 from kvstore.pb.tasks_pb2 import Suspension, Task
 from kvstore.tasks.errors import NonRetryable, Retry

@@ -12,7 +12,7 @@ from typing import Final, final
 from kvstore.client.logs import Logger
 from kvstore.client.recipes.session import Session
 from kvstore.client.tasks.work import WorkStream, must_confirm
-from kvstore.common.task_rules import holds_key, runs_at_most_once
+from kvstore.common.queues.task_rules import holds_key, runs_at_most_once
 from kvstore.pb.tasks_pb2 import Task, TaskAttempt, TaskWorkResponse
 from kvstore.tasks.app import App
 from kvstore.tasks.attempt.outcome import STOPPED

@@ -14,7 +14,7 @@ import time
 from typing import Final
 
 from kvstore.client.errors import ClientError, NotFound
-from kvstore.common.task_rules import holds_key
+from kvstore.common.queues.task_rules import holds_key
 from kvstore.tasks.change import Attempt
 from kvstore.tasks.worker.job import Job
 

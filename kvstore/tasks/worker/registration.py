@@ -15,7 +15,7 @@ from typing import NamedTuple, final
 
 from kvstore.client.logs import Logger
 from kvstore.client.tasks.work import WorkStream
-from kvstore.common.task_rules import CAPACITY_MAX
+from kvstore.common.queues.task_rules import CAPACITY_MAX
 from kvstore.tasks.worker.job import Job
 from kvstore.tasks.worker.runner import Runner
 

@@ -29,7 +29,7 @@ from kvstore.client.errors import (
     VersionConflict,
 )
 from kvstore.client.recipes.session import Session
-from kvstore.common.task_rules import ERROR_LENGTH_MAX, PROGRESS_LENGTH_MAX, shorten
+from kvstore.common.queues.task_rules import ERROR_LENGTH_MAX, PROGRESS_LENGTH_MAX, shorten
 from kvstore.common.transactions import TASKS_MAX
 from kvstore.pb.rpc_pb2 import TxnRequest
 from kvstore.tasks.attempt.outcome import Failure, Outcome, Success

@@ -6,7 +6,7 @@ Such an attempt is *released*: it does not use up a retry. The delay before the 
 import random
 from typing import Final, NamedTuple, final
 
-from kvstore.common.task_rules import ERROR_LENGTH_MAX, shorten
+from kvstore.common.queues.task_rules import ERROR_LENGTH_MAX, shorten
 from kvstore.common.transactions import AnyTxn, conditions_of
 from kvstore.tasks.attempt.outcome import CONDITION_FALSE, CONFLICTS_MAX, Failure
 from kvstore.tasks.worker.job import Job

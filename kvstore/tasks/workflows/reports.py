@@ -5,7 +5,7 @@ from typing import Any, final
 
 from kvstore.client.durations import InvalidOption
 from kvstore.common import codec
-from kvstore.common.task_rules import STATUS_BYTES_MAX
+from kvstore.common.queues.task_rules import STATUS_BYTES_MAX
 from kvstore.tasks.workflows.engine.entry_request import EntryRequest
 from kvstore.tasks.workflows.journal.entries import Kind
 from kvstore.tasks.workflows.loop.context import active

@@ -12,7 +12,7 @@ from kvstore.client import errors
 from kvstore.client.calls.kept_keys import keeping_keys
 from kvstore.client.commits import txn_field
 from kvstore.client.logs import Logger
-from kvstore.common.task_rules import DROPPED_BYTES_MAX, DROPPED_MAX
+from kvstore.common.queues.task_rules import DROPPED_BYTES_MAX, DROPPED_MAX
 from kvstore.common.transactions import AnyTxn
 from kvstore.errors import RATE_LIMITED, Reason
 from kvstore.pb.tasks_pb2 import (

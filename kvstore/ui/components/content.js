@@ -11,7 +11,7 @@ import { topicOf } from "../lib/reserved.js";
 const PREVIEW_BYTES = 300;
 const BLOCK_BYTES = 4096;
 
-/** Split a value into {headers, body}, as `decode` in kvstore/common/topics.py does. headers: [name, value] pairs. */
+/** Split a value into {headers, body}, as `decode` in kvstore/common/queues/topics.py does. headers: [name, value] pairs. */
 export function decode(key, value) {
   const plain = { headers: [], body: value };
   const end = value.indexOf("\n");

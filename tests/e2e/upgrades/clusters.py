@@ -9,7 +9,7 @@ import pytest
 
 from kvstore.client import SyncClient
 from kvstore.client.errors import UpgradeRequired
-from kvstore.operations.checks.task_hashes import hash_tasks
+from kvstore.operations.consistency.task_hashes import hash_tasks
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.store.state.mvcc.store import MvccStore
 from tests.kvstore.queues.state.task_index import assert_index_matches

@@ -6,7 +6,7 @@ import re
 import pytest
 
 from kvstore.client.tracebacks import LEFT_OUT, stored_error
-from kvstore.common.task_rules import ERROR_LENGTH_MAX
+from kvstore.common.queues.task_rules import ERROR_LENGTH_MAX
 from kvstore.tasks import App, TaskFailed
 from kvstore.tasks.workflows import step
 from kvstore.tasks.workflows.testing import InlineRun

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from kvstore.client import CaughtUp, Client, SyncClient, errors, txn
-from kvstore.common.task_rules import qualified
+from kvstore.common.queues.task_rules import qualified
 from kvstore.kvctl.main import SUBCOMMANDS
 from kvstore.pb.keys_pb2 import SignalRequest
 from kvstore.pb.tasks_pb2 import Task, TaskCancelRequest

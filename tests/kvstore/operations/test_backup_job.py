@@ -15,8 +15,8 @@ from kvstore.operations.backup.complete.bucket import Bucket
 from kvstore.operations.backup.complete.codec import BackupError
 from kvstore.operations.backup.complete.pruning import prune_files
 from kvstore.operations.backup.complete.timeline import Base, Timeline, new_name
-from kvstore.operations.jobs import backup_job
-from kvstore.operations.jobs import worker as jobs
+from kvstore.operations.scheduled_jobs import backup_job
+from kvstore.operations.scheduled_jobs import worker as jobs
 from kvstore.pb.rpc_pb2 import PutRequest
 from kvstore.pb.tasks_pb2 import TaskSchedule, TaskSetScheduleRequest
 from kvstore.tasks.function import TaskOptions, make_task

@@ -16,8 +16,8 @@ from kvstore.errors import KvError
 from kvstore.kvctl.main import build
 from kvstore.operations.backup.complete import codec
 from kvstore.operations.backup.complete.archive import Archive
-from kvstore.operations.jobs.backup_job import BackupJob
 from kvstore.operations.recovery import backups
+from kvstore.operations.scheduled_jobs.backup_job import BackupJob
 from kvstore.pb.rpc_pb2 import AlarmRequest, AlarmType
 from kvstore.pb.tasks_pb2 import Task
 from kvstore.store.state.command import Op

@@ -9,8 +9,8 @@ from unittest.mock import AsyncMock
 import pytest
 
 from kvstore.errors import TIMEOUT_CONNECTION_LOST
-from kvstore.operations.checks import range_hashes
-from kvstore.operations.checks.comparison import NOBODY, Comparison, dissenting_members
+from kvstore.operations.consistency import range_hashes
+from kvstore.operations.consistency.comparison import NOBODY, Comparison, dissenting_members
 from kvstore.store.membership.leader_calls import HASH_RANGES
 from tests.kvstore.store.state.support import State
 

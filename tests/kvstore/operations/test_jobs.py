@@ -10,10 +10,10 @@ import pytest
 
 from kvstore.client import Client
 from kvstore.errors import TIMEOUT, KvError
-from kvstore.operations.checks import task_hashes
-from kvstore.operations.checks.task_hashes import TaskHashes
-from kvstore.operations.jobs import backup_job
-from kvstore.operations.jobs import worker as jobs
+from kvstore.operations.consistency import task_hashes
+from kvstore.operations.consistency.task_hashes import TaskHashes
+from kvstore.operations.scheduled_jobs import backup_job
+from kvstore.operations.scheduled_jobs import worker as jobs
 from kvstore.pb.tasks_pb2 import Task
 from tests.kvstore.store.live import Live
 from tests.kvstore.store.services.member import RunningMember

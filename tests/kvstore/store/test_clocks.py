@@ -13,7 +13,7 @@ from structlog.testing import capture_logs
 
 from kvstore.client import Client
 from kvstore.client.errors import ClientError
-from kvstore.operations.jobs.backup_job import BackupJob
+from kvstore.operations.scheduled_jobs.backup_job import BackupJob
 from kvstore.pb.command_pb2 import TimeCorrection
 from kvstore.pb.tasks_pb2 import Task, TaskCommand, TaskSchedule
 from kvstore.queues.state.tasks.rows import TaskRows

@@ -19,7 +19,7 @@ from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
 from kvstore.client import SyncClient, tracing, txn
-from kvstore.common.task_rules import HANDLER_BYTES_MAX
+from kvstore.common.queues.task_rules import HANDLER_BYTES_MAX
 from kvstore.pb.tasks_pb2 import Task
 from kvstore.tasks import AttemptOutcome, InvalidOption, SyncApp, TaskCancelled, TaskFailed, Worker
 from kvstore.tasks.change import running

@@ -5,7 +5,7 @@ from collections.abc import Iterator
 import pytest
 
 from kvstore.client import SyncClient
-from kvstore.common.task_rules import qualified
+from kvstore.common.queues.task_rules import qualified
 from kvstore.pb.tasks_pb2 import Task
 from tests.kvstore.kvctl.processes import run
 from tests.support.browser import PROGRAM, Browser

@@ -16,7 +16,6 @@ from unittest.mock import patch
 from kvstore.errors import TIMEOUT_CONNECTION_LOST, KvError
 from kvstore.operations.backup.complete import bucket, verify
 from kvstore.operations.backup.complete.codec import BackupError
-from kvstore.operations.jobs import backup_job, backup_retention
 from kvstore.operations.recovery import (
     base_writer,
     bootstrap,
@@ -32,6 +31,7 @@ from kvstore.operations.recovery import (
 )
 from kvstore.operations.recovery.point_in_time import Target
 from kvstore.operations.recovery.restore import RestoreError
+from kvstore.operations.scheduled_jobs import backup_job, backup_retention
 from kvstore.pb.peer_pb2 import MemberView
 from kvstore.queues.timers.timers import TaskClock
 from kvstore.store.joining import static_join

@@ -11,7 +11,7 @@ from kvstore.client.calls.retry_rules import is_temporary
 from kvstore.client.errors import ClientError
 from kvstore.client.topics.ordered.committer import RETRY_SECONDS
 from kvstore.client.topics.ordered.stored_offset import NO_OFFSET
-from kvstore.common.offsets import Offset
+from kvstore.common.queues.offsets import Offset
 
 
 @final

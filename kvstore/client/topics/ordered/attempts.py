@@ -17,8 +17,8 @@ from typing import Final, NamedTuple, final
 
 from kvstore.client import txn
 from kvstore.client.topics.ordered.turn import Turn
-from kvstore.common.offsets import Offset, attempts_key
-from kvstore.common.task_rules import BACKOFF_MAX_MS, BACKOFF_MS
+from kvstore.common.queues.offsets import Offset, attempts_key
+from kvstore.common.queues.task_rules import BACKOFF_MAX_MS, BACKOFF_MS
 from kvstore.pb.tasks_pb2 import Subscription
 
 # Maximum number of changes whose start is recorded after a crash, to identify the change that caused it.

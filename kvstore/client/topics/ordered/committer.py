@@ -20,7 +20,7 @@ from kvstore.client.tasks import Submitted, TaskCalls
 from kvstore.client.topics.failures import ALREADY_DONE, count_and_log_failure
 from kvstore.client.topics.ordered.stored_offset import NO_OFFSET, StoredOffset
 from kvstore.client.topics.session import SubscriptionSession
-from kvstore.common.offsets import Offset, encode_offset
+from kvstore.common.queues.offsets import Offset, encode_offset
 from kvstore.pb.rpc_pb2 import Compare
 from kvstore.pb.tasks_pb2 import Task
 

@@ -23,7 +23,7 @@ from kvstore.client.topics.ordered.redelivery import Redelivery
 from kvstore.client.topics.ordered.run_timer import RunTimer
 from kvstore.client.topics.ordered.turn import Turn
 from kvstore.client.types import Change
-from kvstore.common.offsets import END_OF_REVISION, Offset
+from kvstore.common.queues.offsets import END_OF_REVISION, Offset
 from kvstore.pb.history_pb2 import Place
 from kvstore.pb.tasks_pb2 import TaskAddDeadLetterRequest, TaskSetSubscriptionRequest
 

@@ -6,7 +6,7 @@ commit change 6, the offset would move past both changes, and the writes for cha
 
 from typing import final
 
-from kvstore.common.offsets import Offset
+from kvstore.common.queues.offsets import Offset
 
 
 @final

@@ -14,7 +14,7 @@ from typing import Final, final
 
 from kvstore.client.topics.ordered.stored_offset import NO_OFFSET
 from kvstore.client.types import Change
-from kvstore.common.offsets import END_OF_REVISION, Offset
+from kvstore.common.queues.offsets import END_OF_REVISION, Offset
 
 _PRUNING_INTERVAL: Final = 1024  # in changes that are delivered again
 

@@ -14,9 +14,9 @@ from kvstore.client.logs import Logger
 from kvstore.client.topics.gaps import follow_past_gaps
 from kvstore.client.topics.ordered.stored_offset import NO_OFFSET
 from kvstore.client.types import Change
-from kvstore.common.offsets import Offset, next_revision
+from kvstore.common.queues.offsets import Offset, next_revision
+from kvstore.common.queues.topics import is_reclaim, split_key
 from kvstore.common.reserved import SUBSCRIPTION_KEYS
-from kvstore.common.topics import is_reclaim, split_key
 from kvstore.pb.history_pb2 import FollowRequest
 from kvstore.pb.tasks_pb2 import TaskSetSubscriptionRequest
 

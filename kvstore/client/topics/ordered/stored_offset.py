@@ -7,7 +7,7 @@ from typing import Final, final
 
 from kvstore.client import txn
 from kvstore.client.errors import PreconditionFailed
-from kvstore.common.offsets import Offset, decode_offset, encode_offset, offset_key
+from kvstore.common.queues.offsets import Offset, decode_offset, encode_offset, offset_key
 from kvstore.pb.rpc_pb2 import Compare
 
 NO_OFFSET: Final[Offset] = (0, 0)  # before all changes

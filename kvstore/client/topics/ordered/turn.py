@@ -36,7 +36,7 @@ from kvstore.client.topics.ordered.ack_sender import AckSender
 from kvstore.client.topics.ordered.committer import RETRY_SECONDS, Committer
 from kvstore.client.topics.ordered.stored_offset import StoredOffset
 from kvstore.client.topics.session import SubscriptionSession
-from kvstore.common.offsets import Offset
+from kvstore.common.queues.offsets import Offset
 from kvstore.errors import QUOTA_EXCEEDED
 from kvstore.pb.rpc_pb2 import Compare
 

@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Annotated, Any, TypeVar
 import typer
 
 from kvstore.common.durations import parse_duration
+from kvstore.common.queues.topics import topic_key
 from kvstore.common.sizes import parse_bytes
-from kvstore.common.topics import topic_key
 from kvstore.kvctl.changes import revision_text
 from kvstore.kvctl.context import Context, SimpleOrJson
 from kvstore.kvctl.failures import as_usage, usage

@@ -7,7 +7,7 @@ from dataclasses import asdict
 from typing import TYPE_CHECKING, Any, Final
 
 from kvstore.client.task_states import FINISHED, state_word
-from kvstore.common.task_calls import call_arguments
+from kvstore.common.queues.task_calls import call_arguments
 from kvstore.common.times import shown_ns
 from kvstore.kvctl.changes import iso_time
 from kvstore.kvctl.context import Context

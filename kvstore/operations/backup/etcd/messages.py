@@ -17,7 +17,7 @@ from collections.abc import AsyncGenerator, Iterable
 from typing import Final, final
 
 from kvstore.common.key_ranges import range_bounds
-from kvstore.common.offsets import END_OF_REVISION, decode_offset
+from kvstore.common.queues.offsets import END_OF_REVISION, decode_offset
 from kvstore.common.reserved import SUBSCRIPTION_KEYS, TOPIC_KEYS
 from kvstore.operations.backup.etcd.needed_history import Need, NeededHistory
 from kvstore.operations.backup.etcd.revisions import RevisionSet

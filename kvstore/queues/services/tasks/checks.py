@@ -6,7 +6,7 @@ New tasks are validated in new_tasks.py, and the requests that carry them in wri
 
 from typing import Final
 
-from kvstore.common.task_rules import (
+from kvstore.common.queues.task_rules import (
     CAPACITY_MAX,
     ERROR_LENGTH_MAX,
     NAME_BYTES_MAX,

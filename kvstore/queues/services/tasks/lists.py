@@ -16,8 +16,8 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final, final
 
+from kvstore.common.queues.task_rules import qualifier_of
 from kvstore.common.reserved import QUALIFIED_ID
-from kvstore.common.task_rules import qualifier_of
 from kvstore.errors import CANNOT_USE, Code, KvError
 from kvstore.pb.tasks_pb2 import (
     DONE,

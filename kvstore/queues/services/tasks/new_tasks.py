@@ -10,8 +10,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from kvstore.common.durations import DURATION_MS_MAX
-from kvstore.common.reserved import QUALIFIED_ID
-from kvstore.common.task_rules import (
+from kvstore.common.queues.task_rules import (
     DEFAULT_QUEUE,
     FUNCTION_BYTES_MAX,
     HEADER_BYTES_MAX,
@@ -19,6 +18,7 @@ from kvstore.common.task_rules import (
     handler_problem,
     new_id,
 )
+from kvstore.common.reserved import QUALIFIED_ID
 from kvstore.common.transactions import TASKS_MAX
 from kvstore.pb.tasks_pb2 import (
     Task,

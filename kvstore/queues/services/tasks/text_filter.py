@@ -17,8 +17,8 @@ from contextlib import suppress
 from functools import cached_property, lru_cache
 from typing import Final, final
 
-from kvstore.common.task_calls import call_arguments
-from kvstore.common.task_rules import asked_id
+from kvstore.common.queues.task_calls import call_arguments
+from kvstore.common.queues.task_rules import asked_id
 from kvstore.pb.tasks_pb2 import Task
 
 # These scripts do not separate words by spaces, so a match may begin and end anywhere in them.

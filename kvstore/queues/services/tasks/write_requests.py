@@ -12,7 +12,7 @@ Repeated fields are copied with `[:]`, because a list is faster to iterate than 
 from typing import Final
 
 from kvstore.common.durations import DURATION_MS_MAX
-from kvstore.common.task_rules import (
+from kvstore.common.queues.task_rules import (
     DROPPED_MAX,
     ERROR_LENGTH_MAX,
     FUNCTION_BYTES_MAX,

@@ -7,9 +7,9 @@ pattern is turned into a range of keys too.
 from typing import Final
 
 from kvstore.common.durations import DURATION_MS_MAX
+from kvstore.common.queues.task_rules import NAME_BYTES_MAX
+from kvstore.common.queues.topics import pattern_prefix
 from kvstore.common.reserved import SUBSCRIPTION_QUEUE
-from kvstore.common.task_rules import NAME_BYTES_MAX
-from kvstore.common.topics import pattern_prefix
 from kvstore.pb.history_pb2 import Change
 from kvstore.pb.tasks_pb2 import Subscription
 from kvstore.queues.services.tasks.checks import bad_request, check_name, check_size

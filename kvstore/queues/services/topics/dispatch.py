@@ -14,7 +14,7 @@ from collections.abc import Iterator
 from contextlib import aclosing, contextmanager
 from typing import Final, final
 
-from kvstore.common.offsets import END_OF_REVISION
+from kvstore.common.queues.offsets import END_OF_REVISION
 from kvstore.pb.history_pb2 import Place
 from kvstore.pb.tasks_pb2 import Subscription
 from kvstore.queues.services.topics.deferral import KeyDeferral

@@ -15,8 +15,8 @@ from contextlib import aclosing, suppress
 from dataclasses import dataclass
 from typing import Final, NamedTuple, final
 
+from kvstore.common.queues.topics import UNREAD_MAX
 from kvstore.common.reserved import SUBSCRIPTION_QUEUE
-from kvstore.common.topics import UNREAD_MAX
 from kvstore.errors import KvError
 from kvstore.pb.tasks_pb2 import Subscription
 from kvstore.queues.services.tasks.service import queue_info

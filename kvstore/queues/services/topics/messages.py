@@ -9,7 +9,7 @@ event stream share the stream's prefix as their ordering key, and a message that
 from hashlib import blake2b
 from typing import Final, TypeAlias
 
-from kvstore.common.topics import order_of
+from kvstore.common.queues.topics import order_of
 from kvstore.pb.tasks_pb2 import Fed, Subscription
 from kvstore.queues.state.topics.selection import is_of_kind
 from kvstore.store.state.mvcc import schema

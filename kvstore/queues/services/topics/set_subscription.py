@@ -7,8 +7,8 @@ A request with `keep` comes from a consumer that connects: it creates a missing 
 
 from typing import final
 
+from kvstore.common.queues.topics import foreign_syntax
 from kvstore.common.reserved import SUBSCRIPTION_QUEUE
-from kvstore.common.topics import foreign_syntax
 from kvstore.errors import KvError
 from kvstore.pb import tasks_pb2 as pb
 from kvstore.pb.tasks_pb2 import Subscription, TaskCommand

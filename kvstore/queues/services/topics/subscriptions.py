@@ -7,13 +7,13 @@ its offset in a key. An ordered subscription is *unregistered* if it has that ke
 from functools import partial
 from typing import Final, final
 
-from kvstore.common.reserved import SUBSCRIPTION_QUEUE
-from kvstore.common.task_rules import (
+from kvstore.common.queues.task_rules import (
     ERROR_LENGTH_MAX,
     NAME_BYTES_MAX,
     message_prefixes,
     shorten,
 )
+from kvstore.common.reserved import SUBSCRIPTION_QUEUE
 from kvstore.errors import NO_SPACE
 from kvstore.pb import tasks_pb2 as pb
 from kvstore.pb.tasks_pb2 import Subscription, TaskCommand

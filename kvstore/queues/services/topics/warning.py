@@ -10,7 +10,7 @@ from typing import Final
 
 from kvstore.common import timeouts
 from kvstore.common.key_ranges import range_bounds
-from kvstore.common.task_rules import (
+from kvstore.common.queues.task_rules import (
     BACKOFF_MAX_MS,
     BACKOFF_MS,
     RETRIES,

@@ -12,7 +12,7 @@ follow-up will be skipped. Only generated ids are redirected, so no user can cap
 from collections.abc import Sequence
 from typing import Final
 
-from kvstore.common.task_rules import GENERATED_ID
+from kvstore.common.queues.task_rules import GENERATED_ID
 from kvstore.pb.tasks_pb2 import Task
 from kvstore.queues.state.tasks.lifecycle import Lifecycle
 from kvstore.queues.state.tasks.reads import TASKS, read_options

@@ -11,7 +11,7 @@ Beside the rows of the ledger and of the other tables, a task has these:
 from typing import Final
 
 from kvstore.common import levels
-from kvstore.common.task_rules import holds_key
+from kvstore.common.queues.task_rules import holds_key
 from kvstore.pb.tasks_pb2 import CANCELLED, Delivery, Task
 from kvstore.queues.state.tasks.ledger.assignment import Ledger
 from kvstore.queues.state.tasks.ledger.deliveries import is_running

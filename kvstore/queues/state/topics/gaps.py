@@ -26,7 +26,7 @@ from typing import Final
 
 from kvstore.common import levels
 from kvstore.common.key_ranges import range_bounds
-from kvstore.common.offsets import END_OF_REVISION
+from kvstore.common.queues.offsets import END_OF_REVISION
 from kvstore.pb.history_pb2 import Place
 from kvstore.pb.tasks_pb2 import Gap, Subscription, SubscriptionCheck, Task, TaskCancelRequest, TasksChecked
 from kvstore.queues.state.tasks.admission.ids import id_in_queue

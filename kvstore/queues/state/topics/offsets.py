@@ -1,4 +1,4 @@
-"""Reads the offsets of subscriptions, and the locks of ordered ones. kvstore/common/offsets.py names their keys.
+"""Reads the offsets of subscriptions, and the locks of ordered ones. kvstore/common/queues/offsets.py names their keys.
 
 An ordered subscription has one active subscriber, which keeps its offset in an ordinary key. A consumer group has its
 offset in its definition. An offset (a Place) is a revision and a position within it (`sub`).
@@ -6,7 +6,7 @@ offset in its definition. An offset (a Place) is a revision and a position withi
 
 from typing import Final
 
-from kvstore.common.offsets import END_OF_REVISION, decode_offset, lock_prefix, offset_key
+from kvstore.common.queues.offsets import END_OF_REVISION, decode_offset, lock_prefix, offset_key
 from kvstore.common.reserved import SUBSCRIPTION_KEYS, SUBSCRIPTION_QUEUE
 from kvstore.pb.history_pb2 import Place
 from kvstore.pb.kv_pb2 import KeyValue

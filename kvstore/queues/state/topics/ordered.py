@@ -10,7 +10,7 @@ subscriber by deleting its lock key, so that it can commit nothing until it has 
 from typing import Final
 
 from kvstore.common import levels
-from kvstore.common.offsets import END_OF_REVISION, attempts_key, encode_offset, offset_key
+from kvstore.common.queues.offsets import END_OF_REVISION, attempts_key, encode_offset, offset_key
 from kvstore.pb.history_pb2 import Change
 from kvstore.pb.tasks_pb2 import Subscription, TaskSetSubscriptionRequest, TaskSetSubscriptionResponse
 from kvstore.queues.state.tasks.lifecycle import Lifecycle

@@ -1,6 +1,6 @@
 """Filters the changes of a subscription's keys by their kind and origin."""
 
-from kvstore.common.topics import is_reclaim
+from kvstore.common.queues.topics import is_reclaim
 from kvstore.pb.history_pb2 import Change
 from kvstore.store.state.mvcc import schema
 from kvstore.store.state.mvcc.encoding import is_delete

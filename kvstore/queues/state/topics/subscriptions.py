@@ -14,7 +14,7 @@ A client that is *connecting* asks to create the subscription only if it is miss
 from typing import Final
 
 from kvstore.common import levels
-from kvstore.common.offsets import lock_prefix
+from kvstore.common.queues.offsets import lock_prefix
 from kvstore.common.reserved import SUBSCRIPTION_QUEUE
 from kvstore.errors import Code, KvError
 from kvstore.pb.tasks_pb2 import (

@@ -7,7 +7,7 @@ It is part of the state, so all members refuse the same requests: with NOSPACE t
 that change keys or leases. As in etcd, reads are still served, so that an operator can look at the data.
 
 A CORRUPT alarm that a comparison has raised only *isolates*: apply refuses nothing, and the member that it names
-refuses its own clients (operations/checks/isolation.py). If it names no member, it stops nothing.
+refuses its own clients (operations/consistency/isolation.py). If it names no member, it stops nothing.
 """
 
 from struct import Struct

@@ -1,6 +1,6 @@
 """Records that a write has compared a key of a topic, as `expected` does. A full store then keeps the topic's keys.
 
-The record is an ordinary key beside the topic (common/topics.py), so backups, hashes and quotas cover it.
+The record is an ordinary key beside the topic (common/queues/topics.py), so backups, hashes and quotas cover it.
 
 Only a txn that writes counts. One whose comparison fails must create no revision, and the deletions of a full store
 compare keys themselves (queues/space/topic_keys.py).
@@ -10,8 +10,8 @@ from collections.abc import Iterator
 from typing import Final
 
 from kvstore.common import levels
+from kvstore.common.queues.topics import compared_key
 from kvstore.common.reserved import TOPIC_KEYS
-from kvstore.common.topics import compared_key
 from kvstore.common.transactions import AnyOp, AnyTxn
 from kvstore.store.state.mvcc.group.write_group import WriteGroup
 from kvstore.store.state.txn.duplicate_keys import written_key

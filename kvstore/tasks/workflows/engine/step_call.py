@@ -20,7 +20,7 @@ from kvstore.client import tracing
 from kvstore.client.durations import ChangedData, Duration, duration_ms
 from kvstore.client.errors import ClientError, DuplicateKey, TooManyOperations, VersionConflict
 from kvstore.client.logs import Logger, log_once
-from kvstore.common.task_rules import backoff_ms, retries
+from kvstore.common.queues.task_rules import backoff_ms, retries
 from kvstore.common.transactions import conditions_of
 from kvstore.pb.tasks_pb2 import CANCELLED, WAITING, JournalEntry, Task
 from kvstore.tasks.attempt.outcome import CONDITION_FALSE, CONFLICTS_MAX, Failure, leaves

@@ -7,7 +7,7 @@ from contextvars import copy_context
 from math import inf
 from typing import Any, cast
 
-from kvstore.common.task_rules import backoff_ms, retries
+from kvstore.common.queues.task_rules import backoff_ms, retries
 from kvstore.pb import tasks_pb2 as pb
 from kvstore.tasks import Attempt
 from kvstore.tasks.attempt.call import FunctionCall

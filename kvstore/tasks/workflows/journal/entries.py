@@ -2,7 +2,7 @@
 
 from typing import Final
 
-from kvstore.common.task_rules import is_record
+from kvstore.common.queues.task_rules import is_record
 from kvstore.pb.tasks_pb2 import JournalEntry
 
 Kind: Final = JournalEntry  # holds the constants of JournalEntry.Kind

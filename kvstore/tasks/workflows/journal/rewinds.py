@@ -14,7 +14,7 @@ A rerun is a RESUME entry whose `numbers` name a step's entry. That step and the
 from bisect import bisect_left
 from typing import Final, final
 
-from kvstore.common.task_rules import is_record
+from kvstore.common.queues.task_rules import is_record
 from kvstore.pb.tasks_pb2 import CANCELLED, JournalEntry
 from kvstore.tasks.workflows.journal.entries import BEGINNINGS, INTERIM, Kind
 

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.common.offsets import END_OF_REVISION, offset_key
+from kvstore.common.queues.offsets import END_OF_REVISION, offset_key
 from kvstore.common.reserved import SUBSCRIPTION_QUEUE
 from kvstore.kvctl.changes import iso_time
 from kvstore.operations.backup.etcd import schema

@@ -7,7 +7,7 @@ import pytest
 
 from kvstore.common.reserved import COMPARISON
 from kvstore.embedded import Member
-from kvstore.operations.checks.comparison import NOBODY
+from kvstore.operations.consistency.comparison import NOBODY
 from kvstore.operations.debug.state import open_state
 from kvstore.pb.rpc_pb2 import AlarmRequest, AlarmType
 from kvstore.store.data.folders import StateFolders

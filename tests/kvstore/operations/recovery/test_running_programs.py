@@ -13,7 +13,7 @@ from kvstore.client import Client, txn
 from kvstore.client.subscription import Subscription
 from kvstore.client.topics.ordered.position import Position
 from kvstore.client.topics.ordered.stored_offset import NO_OFFSET
-from kvstore.common.offsets import lock_prefix
+from kvstore.common.queues.offsets import lock_prefix
 from kvstore.embedded import Member
 from kvstore.pb.tasks_pb2 import Task
 from kvstore.tasks import App, Worker, current

@@ -3,7 +3,7 @@
 import pytest
 
 from kvstore.client import MessagesPruned, txn
-from kvstore.common.offsets import encode_offset, offset_key
+from kvstore.common.queues.offsets import encode_offset, offset_key
 from kvstore.queues.space import subscription_checks
 from tests.kvstore.queues.services import small_windows
 from tests.kvstore.queues.services.topics import both_kinds, prune, publish, read

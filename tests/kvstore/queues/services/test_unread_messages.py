@@ -10,7 +10,7 @@ from structlog.testing import capture_logs
 
 from kvstore.client import Client, MessagesPruned, SyncClient
 from kvstore.client.errors import RevisionError
-from kvstore.common.offsets import encode_offset, offset_key
+from kvstore.common.queues.offsets import encode_offset, offset_key
 from kvstore.pb.command_pb2 import HistoryCommand
 from kvstore.queues.space import subscription_checks
 from kvstore.store.state.command import Op

@@ -8,7 +8,7 @@ import pytest
 from google.protobuf.message import Message
 
 from kvstore import errors
-from kvstore.common.task_rules import backoff_ms
+from kvstore.common.queues.task_rules import backoff_ms
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.tasks_pb2 import (
     Delivery,

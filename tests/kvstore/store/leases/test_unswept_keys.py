@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from kvstore.client import Client
-from kvstore.common.offsets import offset_key
+from kvstore.common.queues.offsets import offset_key
 from kvstore.common.reserved import TOPIC_KEYS
 from kvstore.operations.backup.etcd.messages import Messages
 from kvstore.operations.debug.state import keys

@@ -10,8 +10,8 @@ from unittest.mock import patch
 
 from kvstore.auth.table import Identity
 from kvstore.client import txn
+from kvstore.common.queues.task_rules import ERROR_LENGTH_MAX, qualified
 from kvstore.common.reserved import BACKUP_QUEUE, COMPARISON, QUEUE_KEYS, SUBSCRIPTION_KEYS
-from kvstore.common.task_rules import ERROR_LENGTH_MAX, qualified
 from kvstore.errors import NOT_CONFIRMED, KvError
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.auth_pb2 import Permission

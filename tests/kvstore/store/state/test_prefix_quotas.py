@@ -10,7 +10,7 @@ from google.protobuf.message import Message
 from kvstore import errors
 from kvstore.common import levels
 from kvstore.errors import KvError
-from kvstore.operations.checks.task_hashes import hash_tasks
+from kvstore.operations.consistency.task_hashes import hash_tasks
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.command_pb2 import FeatureLevel, HistoryCommand
 from kvstore.pb.keys_pb2 import IncrementRequest, KeysExpiry, KeysOp, KeysPutRequest, KeysTxnRequest

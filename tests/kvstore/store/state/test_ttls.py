@@ -9,7 +9,7 @@ import pytest
 from kvstore import errors
 from kvstore.client import txn
 from kvstore.errors import KvError
-from kvstore.operations.checks.task_hashes import hash_tasks
+from kvstore.operations.consistency.task_hashes import hash_tasks
 from kvstore.pb import keys_pb2, kv_pb2
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.keys_pb2 import KeysExpiry

@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 from typing import Any
 
-from kvstore.common.task_rules import qualifier_of
+from kvstore.common.queues.task_rules import qualifier_of
 from kvstore.pb import tasks_pb2 as pb
 from kvstore.pb.kv_pb2 import KeyValue
 from tests.sim.properties.isolation.model import User, is_subscription

@@ -13,8 +13,8 @@ begin with the subscription's name, as in "mail/17.0".
 from collections.abc import Iterable, Sequence
 from typing import Final, NamedTuple, final
 
+from kvstore.common.queues.task_rules import message_prefixes, qualified
 from kvstore.common.reserved import QUALIFIED_ID, QUEUE_KEYS, SUBSCRIPTION_QUEUE
-from kvstore.common.task_rules import message_prefixes, qualified
 from kvstore.queues.services.tasks.listing.page import ListQuery, queue_permissions
 from kvstore.queues.services.tasks.listing.search import search
 from kvstore.queues.state.tasks.commands.indexing import has_index

@@ -10,7 +10,7 @@ from contextlib import aclosing
 from typing import Final
 
 from kvstore.auth.table import Identity
-from kvstore.common.task_rules import qualified
+from kvstore.common.queues.task_rules import qualified
 from kvstore.pb.tasks_pb2 import (
     TaskSchedule,
     TaskSchedulesRequest,

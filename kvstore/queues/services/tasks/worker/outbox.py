@@ -10,7 +10,7 @@ from collections import deque
 from typing import Final, final
 
 from kvstore.auth.table import Identity
-from kvstore.common.task_rules import CAPACITY_MAX
+from kvstore.common.queues.task_rules import CAPACITY_MAX
 from kvstore.errors import PERMISSION_DENIED
 from kvstore.pb.tasks_pb2 import Delivery
 from kvstore.queues.services.tasks.checks import bad_request

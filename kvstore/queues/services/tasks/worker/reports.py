@@ -12,7 +12,7 @@ import asyncio
 from collections.abc import Sequence
 from typing import Final, final
 
-from kvstore.common.task_rules import CAPACITY_MAX, PROGRESS_LENGTH_MAX, shorten
+from kvstore.common.queues.task_rules import CAPACITY_MAX, PROGRESS_LENGTH_MAX, shorten
 from kvstore.pb import tasks_pb2 as pb
 from kvstore.pb.tasks_pb2 import Delivery
 from kvstore.queues.services.tasks.worker.cleanup import propose_as_member

@@ -18,7 +18,7 @@ from typing import Final, final
 
 from google.protobuf.message import DecodeError
 
-from kvstore.common.task_rules import CAPACITY_MAX, DEFAULT_QUEUE
+from kvstore.common.queues.task_rules import CAPACITY_MAX, DEFAULT_QUEUE
 from kvstore.errors import AUTH_OLD_REVISION, Code, KvError
 from kvstore.pb import tasks_pb2 as pb
 from kvstore.queues.services.tasks.checks import bad_request, check_work

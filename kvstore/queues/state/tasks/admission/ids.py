@@ -31,7 +31,7 @@ from functools import partial
 
 from kvstore.auth.table import AuthTable, Identity
 from kvstore.common import levels
-from kvstore.common.task_rules import qualified
+from kvstore.common.queues.task_rules import qualified
 from kvstore.common.transactions import all_ops, signals_in, txn_of
 from kvstore.pb.tasks_pb2 import TaskCommand, TaskCompleteRequest, TaskSubmitRequest
 from kvstore.queues.state.tasks.admission.lookup import MATCHES_MAX, Matches, QueueAccess, exact_match, single_match

@@ -8,8 +8,8 @@ from collections.abc import Callable
 from typing import Final, final
 
 from kvstore.auth.table import AuthTable, Identity
+from kvstore.common.queues.task_rules import asked_id, qualified
 from kvstore.common.reserved import QUEUE_KEYS
-from kvstore.common.task_rules import asked_id, qualified
 from kvstore.errors import Code, KvError
 from kvstore.queues.state.tasks.admission.permissions import refuse_reading_queue, refuse_writing_queue
 from kvstore.queues.state.tasks.rows import TaskRows

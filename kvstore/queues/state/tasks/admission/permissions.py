@@ -36,7 +36,7 @@ _NO_OWNER: Final = ""  # the `user` of a worker for which no owner was recorded
 
 
 def is_job_queue(queue: str) -> bool:
-    """Whether members run the queue's tasks with the permissions of root (operations/jobs/worker.py)."""
+    """Whether members run the queue's tasks with the permissions of root (operations/scheduled_jobs/worker.py)."""
     return queue == BACKUP_QUEUE or queue.startswith(MEMBER_QUEUE)
 
 

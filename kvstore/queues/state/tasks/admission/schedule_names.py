@@ -12,7 +12,7 @@ The first schedule is stored under its plain name.
 from typing import final
 
 from kvstore.auth.table import AuthTable
-from kvstore.common.task_rules import asked_id, qualified
+from kvstore.common.queues.task_rules import asked_id, qualified
 from kvstore.pb.tasks_pb2 import TaskSchedule
 from kvstore.queues.state.tasks.admission.limits import SCHEDULES_MAX
 from kvstore.queues.state.tasks.admission.lookup import MATCHES_MAX, Matches, QueueAccess, exact_match, single_match

@@ -5,7 +5,7 @@ most that were lost with their worker, are not counted.
 """
 
 from kvstore.common import levels
-from kvstore.common.task_rules import backoff_ms
+from kvstore.common.queues.task_rules import backoff_ms
 from kvstore.pb.tasks_pb2 import CANCELLED, DELAYED, FAILED, Delivery, TaskState
 from kvstore.queues.state.tasks.ledger.deliveries import allowed_retries
 from kvstore.queues.state.tasks.lifecycle import Lifecycle

@@ -9,8 +9,8 @@ ids of the subscription's tasks. The queue's stored field `clearing` is the id a
 
 from typing import Final
 
+from kvstore.common.queues.task_rules import message_prefixes
 from kvstore.common.reserved import SUBSCRIPTION_QUEUE
-from kvstore.common.task_rules import message_prefixes
 from kvstore.pb.tasks_pb2 import Delivery
 from kvstore.queues.state.tasks.ledger.assignment import Ledger
 from kvstore.queues.state.tasks.ledger.deliveries import NO_DELAY

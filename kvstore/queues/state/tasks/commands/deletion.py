@@ -11,7 +11,7 @@ A full store *spares* what somebody can miss: a result, and a cancelled task, wh
 from typing import Final
 
 from kvstore.common import levels
-from kvstore.common.task_rules import is_generated_at
+from kvstore.common.queues.task_rules import is_generated_at
 from kvstore.errors import Code, KvError
 from kvstore.pb.tasks_pb2 import CANCELLED, DONE, FAILED, Task, TaskCancelRequest, TaskEnd, TasksPrune, TaskState
 from kvstore.queues.state.tasks.ledger.index import listing_of

@@ -13,7 +13,7 @@ from typing import Final
 
 from kvstore.common import levels
 from kvstore.common.durations import DURATION_MS_MAX
-from kvstore.common.task_rules import ERROR_LENGTH_MAX, PROGRESS_LENGTH_MAX, backoff_ms
+from kvstore.common.queues.task_rules import ERROR_LENGTH_MAX, PROGRESS_LENGTH_MAX, backoff_ms
 from kvstore.pb.tasks_pb2 import (
     DELAYED,
     FAILED,

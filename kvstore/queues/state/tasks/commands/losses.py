@@ -9,7 +9,7 @@ beside it are not.
 
 from typing import Final
 
-from kvstore.common.task_rules import needs_start
+from kvstore.common.queues.task_rules import needs_start
 from kvstore.pb.tasks_pb2 import Delivery
 from kvstore.queues.state.tasks.commands.backoff import retry_or_finish, set_error
 from kvstore.queues.state.tasks.ledger.deliveries import NO_DELAY, allowed_retries

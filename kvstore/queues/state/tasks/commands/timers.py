@@ -16,7 +16,7 @@ outdated timer is recognised when it fires.
 from typing import Final
 
 from kvstore.common import levels
-from kvstore.common.task_rules import ERROR_LENGTH_MAX, shorten
+from kvstore.common.queues.task_rules import ERROR_LENGTH_MAX, shorten
 from kvstore.pb.command_pb2 import TimeCommand
 from kvstore.pb.tasks_pb2 import FAILED, TasksDue
 from kvstore.queues.state.tasks import cluster_time, redirects, timer_rows

@@ -10,7 +10,7 @@ There is no field for the state, which follows from these:
 
 from typing import Final
 
-from kvstore.common.task_rules import retries
+from kvstore.common.queues.task_rules import retries
 from kvstore.pb.tasks_pb2 import Delivery, Task, TaskLimits
 from kvstore.queues.state.tasks.ledger.queue_state import Worker
 from kvstore.queues.state.tasks.timer_rows import MILLISECOND

@@ -22,7 +22,7 @@ from struct import Struct
 from typing import Final
 from zlib import crc32
 
-from kvstore.common.task_rules import is_generated_at
+from kvstore.common.queues.task_rules import is_generated_at
 from kvstore.pb.tasks_pb2 import Task
 from kvstore.queues.state.tasks.ledger.storage import Rows
 from kvstore.queues.state.tasks.timer_rows import NEVER

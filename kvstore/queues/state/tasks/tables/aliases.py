@@ -14,8 +14,8 @@ and must not hit the one in `mail` instead.
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
+from kvstore.common.queues.task_rules import asked_id, is_generated_at, qualified
 from kvstore.common.reserved import QUALIFIED_ID
-from kvstore.common.task_rules import asked_id, is_generated_at, qualified
 from kvstore.pb.tasks_pb2 import Task
 from kvstore.queues.state.tasks.reads import queue_of
 from kvstore.queues.state.tasks.rows import TaskRows

@@ -14,7 +14,7 @@ An offset is a revision and a position within it (`sub`). END_OF_REVISION is the
 import re
 from typing import Final
 
-from kvstore.common.offsets import END_OF_REVISION
+from kvstore.common.queues.offsets import END_OF_REVISION
 from kvstore.common.reserved import SUBSCRIPTION_QUEUE
 from kvstore.errors import Code, KvError
 from kvstore.pb.history_pb2 import Place

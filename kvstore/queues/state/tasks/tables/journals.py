@@ -20,7 +20,7 @@ from collections.abc import Iterable
 from struct import Struct
 from typing import Final, final
 
-from kvstore.common.task_rules import DROPPED_BYTES_MAX, DROPPED_MAX, holds_key, is_record
+from kvstore.common.queues.task_rules import DROPPED_BYTES_MAX, DROPPED_MAX, holds_key, is_record
 from kvstore.errors import Code, KvError
 from kvstore.pb.tasks_pb2 import JournalEntry, JournalHead, Task
 from kvstore.queues.state.tasks.ledger.assignment import Ledger

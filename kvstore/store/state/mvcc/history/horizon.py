@@ -17,7 +17,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import final
 
-from kvstore.common.topics import topic_prefix
+from kvstore.common.queues.topics import topic_prefix
 from kvstore.pb.command_pb2 import HistoryHorizon, TopicStart
 from kvstore.store.state.mvcc import schema
 

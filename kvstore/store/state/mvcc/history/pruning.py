@@ -22,7 +22,7 @@ from contextlib import suppress
 from typing import Final, final
 
 from kvstore.common import levels
-from kvstore.common.topics import topic_prefix
+from kvstore.common.queues.topics import topic_prefix
 from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.store.state.mvcc import schema
 from kvstore.store.state.mvcc.encoding import event_key, event_kv, is_delete

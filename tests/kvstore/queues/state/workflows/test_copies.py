@@ -1,6 +1,6 @@
 """Raft snapshots, snapshot files and the corruption check include journals and suspensions."""
 
-from kvstore.operations.checks.task_hashes import hash_tasks
+from kvstore.operations.consistency.task_hashes import hash_tasks
 from kvstore.pb.keys_pb2 import KeysOp
 from kvstore.pb.tasks_pb2 import RUNNING, TaskCommand, TaskCompleteResponse
 from kvstore.queues.state.tasks.reads import read_status

@@ -2,7 +2,7 @@
 
 import pytest
 
-from kvstore.common.task_rules import new_id, qualified
+from kvstore.common.queues.task_rules import new_id, qualified
 from kvstore.errors import KvError
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.auth_pb2 import Permission

@@ -13,7 +13,7 @@ import structlog
 
 from kvstore.common.histogram import HASHES_BY_REVISION
 from kvstore.errors import CORRUPT, KvError
-from kvstore.operations.checks.comparison import NOBODY, dissenting_members
+from kvstore.operations.consistency.comparison import NOBODY, dissenting_members
 from kvstore.pb.peer_pb2 import MemberHash
 from kvstore.pb.rpc_pb2 import HashKVRequest
 from kvstore.store.data.witnesses import Witnesses

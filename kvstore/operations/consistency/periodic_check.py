@@ -17,9 +17,9 @@ import structlog
 
 from kvstore.common import levels
 from kvstore.errors import CORRUPT, NOT_LEADER, KvError
-from kvstore.operations.checks.comparison import NOBODY, Comparison, dissenting_members
-from kvstore.operations.checks.range_hashes import FIRST_KEY
-from kvstore.operations.checks.task_hashes import TaskHashes
+from kvstore.operations.consistency.comparison import NOBODY, Comparison, dissenting_members
+from kvstore.operations.consistency.range_hashes import FIRST_KEY
+from kvstore.operations.consistency.task_hashes import TaskHashes
 from kvstore.store.data.witnesses import Witnesses, correct_group, is_majority
 from kvstore.store.membership.peers import Peers
 from kvstore.store.periodic import seconds_to_beat

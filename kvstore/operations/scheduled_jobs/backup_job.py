@@ -20,16 +20,16 @@ import structlog
 
 from kvstore.common.daemon_threads import in_daemon_thread
 from kvstore.common.fsync import sync_directory
-from kvstore.common.reserved import BACKUPS_KEPT
 from kvstore.operations.backup.complete import disk
 from kvstore.operations.backup.complete.archive import UNCOPIED, Header
 from kvstore.operations.backup.complete.bucket import Bucket
 from kvstore.operations.backup.complete.catalog import is_encrypted
 from kvstore.operations.backup.complete.codec import UNCHECKED_PLAINTEXT, BackupError, missing_key
 from kvstore.operations.backup.complete.drivers import Forbidden
-from kvstore.operations.jobs.backup_retention import Retention, read_keep_by_schedule
 from kvstore.operations.recovery.backups import Backups
 from kvstore.operations.recovery.shipper import LogShipper
+from kvstore.operations.scheduled_jobs import BACKUPS_KEPT
+from kvstore.operations.scheduled_jobs.backup_retention import Retention, read_keep_by_schedule
 from kvstore.store.replica import Replica
 
 log = structlog.get_logger(__name__)

@@ -12,11 +12,12 @@ from typing import Final, final
 import structlog
 
 from kvstore.common.daemon_threads import in_daemon_thread
-from kvstore.common.reserved import BACKUP_QUEUE, BACKUPS_KEPT
+from kvstore.common.reserved import BACKUP_QUEUE
 from kvstore.operations.backup.complete.archive import Header
 from kvstore.operations.backup.complete.bucket import Bucket
 from kvstore.operations.backup.complete.codec import BackupError
 from kvstore.operations.backup.complete.pruning import prune_files
+from kvstore.operations.scheduled_jobs import BACKUPS_KEPT
 from kvstore.queues.state.tasks.tables.schedules import given_name, list_schedules
 from kvstore.store.state.mvcc.store import MvccStore
 

@@ -20,10 +20,10 @@ from kvstore.common import timeouts
 from kvstore.common.reserved import BACKUP_QUEUE, MEMBER_QUEUE, WORKER_LEASE
 from kvstore.errors import KvError
 from kvstore.operations.backup.complete.codec import BackupError
-from kvstore.operations.checks.corruption import CorruptionMonitor
-from kvstore.operations.jobs.backup_job import BackupJob
+from kvstore.operations.consistency.corruption import CorruptionMonitor
 from kvstore.operations.recovery.backups import Backups
 from kvstore.operations.recovery.shipper import LogShipper
+from kvstore.operations.scheduled_jobs.backup_job import BackupJob
 from kvstore.pb import tasks_pb2 as pb
 from kvstore.pb.command_pb2 import LeaseRevoke
 from kvstore.pb.rpc_pb2 import HashKVRequest, HashKVResponse, LeaseGrantRequest

@@ -14,11 +14,11 @@ import structlog
 from kvstore.common import levels
 from kvstore.common.headroom import require_disk
 from kvstore.errors import Code, KvError
-from kvstore.operations.checks.comparison import NOBODY, Comparison
-from kvstore.operations.checks.isolation import run_isolation
-from kvstore.operations.checks.periodic_check import PeriodicCheck
-from kvstore.operations.checks.store_hashes import StoreDisputed, StoreHashes
-from kvstore.operations.checks.task_hashes import TaskHashes
+from kvstore.operations.consistency.comparison import NOBODY, Comparison
+from kvstore.operations.consistency.isolation import run_isolation
+from kvstore.operations.consistency.periodic_check import PeriodicCheck
+from kvstore.operations.consistency.store_hashes import StoreDisputed, StoreHashes
+from kvstore.operations.consistency.task_hashes import TaskHashes
 from kvstore.pb.peer_pb2 import RepairRequest
 from kvstore.pb.rpc_pb2 import AlarmType
 from kvstore.store.data.repair import HASH_SECONDS, finish_repair, is_repaired, majority_with_same_hash, named_source

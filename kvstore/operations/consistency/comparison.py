@@ -13,7 +13,7 @@ from typing import Final, final
 from zlib import crc32
 
 from kvstore.errors import COMPACTED, KvError
-from kvstore.operations.checks.range_hashes import RANGES_MAX, RangeHashes
+from kvstore.operations.consistency.range_hashes import RANGES_MAX, RangeHashes
 from kvstore.pb.peer_pb2 import HashRangesRequest, HashRangesResponse, RangeHash
 from kvstore.store.data.witnesses import Witnesses, correct_group
 from kvstore.store.membership.leader_calls import LeaderCalls
