@@ -75,14 +75,20 @@ def is_delete(event: bytes) -> bool:
 
 def event_kv(event: bytes) -> bytes:
     """The encoded KeyValue in an event that this module has written."""
-    _, kv_start = varint_at(event, _DELETE_SIZE_AT if event[0] == _TYPE_TAG else _PUT_SIZE_AT)
-    return event[kv_start:]
+    return event[_kv_start(event) :]
 
 
 def event_key(event: bytes) -> bytes:
     """The key in an event that this module has written."""
-    _, kv_start = varint_at(event, _DELETE_SIZE_AT if event[0] == _TYPE_TAG else _PUT_SIZE_AT)
-    return key_of(event, kv_start)
+    return key_of(event, _kv_start(event))
+
+
+def _kv_start(event: bytes) -> int:
+    """Skip the size of the KeyValue, which need not be decoded, since the KeyValue ends with the event."""
+    at = _DELETE_SIZE_AT if event[0] == _TYPE_TAG else _PUT_SIZE_AT
+    while event[at] >= 128:
+        at += 1
+    return at + 1
 
 
 def key_of(kv: bytes, at: int = 0) -> bytes:

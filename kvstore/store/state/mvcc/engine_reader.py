@@ -103,6 +103,9 @@ class EngineReader(Reader):
     def get(self, row: bytes) -> bytes | None:
         return self.engine.get(row)
 
+    def get_first(self, rows: list[bytes]) -> list[bytes | None]:
+        return self.engine.get_first(rows)
+
     def scan(self, low: bytes, high: bytes) -> Scan:
         return self.engine.scan(low, high)
 

@@ -8,14 +8,17 @@ compact revision if the key existed then. Each version is hashed with its event,
 The hash is compared only among members of kvstore, so it need not equal etcd's.
 """
 
+from typing import Final
 from zlib import crc32
 
 from kvstore.store.state.mvcc import schema
 from kvstore.store.state.mvcc.encoding import event_kv
 from kvstore.store.state.mvcc.key_hash import LiveRows
 from kvstore.store.state.mvcc.reads.range import check_revision
-from kvstore.store.state.mvcc.reads.versions import Version, Versions
+from kvstore.store.state.mvcc.reads.versions import Versions, first_events
 from kvstore.store.state.mvcc.store import Reader
+
+_EVENTS_MAX: Final = 16  # events that are read in one step; each may need a read of the disk
 
 
 async def hash_kv(reader: Reader, revision: int) -> tuple[int, int, int]:
@@ -28,12 +31,12 @@ async def hash_kv(reader: Reader, revision: int) -> tuple[int, int, int]:
 
     checksum = crc32(b"key")  # a fixed seed, which must be the same on all members
     while not versions.done:
-        for version in versions.next():
-            if version.is_deletion and version.revision <= compact_revision:
-                continue
-            event = _event(reader, version)
-            assert event is not None, f"there is a version without its event: {version.row!r}"
-            checksum = crc32(event, crc32(version.row, checksum))
+        readable = [one for one in versions.next() if not one.is_deletion or one.revision > compact_revision]
+        while readable:
+            events = first_events(reader, readable[:_EVENTS_MAX])
+            for version, event in zip(readable, events, strict=False):
+                checksum = crc32(version.row + event, checksum)
+            del readable[: len(events)]
             await budget.pause_if_spent()
         await budget.pause_if_spent()
     return checksum, compact_revision, last_revision
@@ -53,14 +56,10 @@ async def corrupt_key(reader: Reader) -> bytes | None:
             if version.is_deletion:
                 continue
             key = schema.version_user_key(version.prefix)
-            event = _event(reader, version)
+            event = reader.get(schema.event_row(version.revision, version.sub))
             if event is None or live.take(key) != event_kv(event):
                 return key
             await budget.pause_if_spent()
         await budget.pause_if_spent()
     # Any key that remains in `latest` is corrupt, because `versions` has no matching put.
     return live.peek()
-
-
-def _event(reader: Reader, version: Version) -> bytes | None:
-    return reader.get(schema.event_row(version.revision, version.sub))

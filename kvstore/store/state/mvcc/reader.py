@@ -50,6 +50,10 @@ class Reader(ABC):
         """Read a row that is immutable once visible, that is, a row of `events` or `records`."""
 
     @abstractmethod
+    def get_first(self, rows: list[bytes]) -> list[bytes | None]:
+        """Like `get` for each row, but stop once the values have about 256 KiB."""
+
+    @abstractmethod
     def scan(self, low: bytes, high: bytes) -> Scan:
         """Rows of any kind but `latest`."""
 

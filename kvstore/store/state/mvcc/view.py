@@ -19,7 +19,7 @@ from kvstore.store.state.mvcc.engine_reader import EngineReader
 from kvstore.store.state.mvcc.reads.count_cache import CountsBuilder
 from kvstore.store.state.mvcc.reads.creation_order import Bounds, CreationOrder, CreationOrders
 from kvstore.store.state.mvcc.reads.page_counts import PageCounts
-from kvstore.store.state.mvcc.scans import Scan, ScanBack, value_in
+from kvstore.store.state.mvcc.scans import CHUNK_BYTES, Scan, ScanBack, value_in
 from kvstore.store.state.mvcc.slices import READ_SLICE_NS, Budget
 
 
@@ -111,11 +111,26 @@ class ReadView(EngineReader):
         after a write. That needs no iterator, and so also works on a closed view.
         """
         value = super().get(row)
-        if self._is_current or self._iterator is None:
-            return value
-        if value is None or value.endswith(ERASED_TAIL):
+        return value if self._is_current else self._as_it_was(row, value)
+
+    def get_first(self, rows: list[bytes]) -> list[bytes | None]:
+        current_values = super().get_first(rows)
+        if self._is_current:
+            return current_values
+        values: list[bytes | None] = []
+        size = 0
+        for row, current in zip(rows, current_values, strict=False):
+            value = self._as_it_was(row, current)
+            values.append(value)
+            size += len(value or b"")
+            if size >= CHUNK_BYTES:
+                break
+        return values
+
+    def _as_it_was(self, row: bytes, current: bytes | None) -> bytes | None:
+        if self._iterator is not None and (current is None or current.endswith(ERASED_TAIL)):
             return value_in(self._iterator, row)  # the row may have been pruned or erased after the view was made
-        return value
+        return current
 
     def scan(self, low: bytes, high: bytes) -> Scan:
         if self._is_current:

@@ -18,6 +18,7 @@ from contextlib import asynccontextmanager, contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from struct import error as StructError
+from time import perf_counter as _now
 from typing import Final, cast, final
 
 from rocksdict import AccessType, Checkpoint, DbClosedError, Rdict, RdictIter, ReadOptions, WriteBatch
@@ -35,10 +36,9 @@ from kvstore.store.state.mvcc.engine.merge_control import MergeHold, MergeMode
 from kvstore.store.state.mvcc.engine.options import BUFFERS_MAX, database_options, table_options
 from kvstore.store.state.mvcc.engine.table_file import TableFile, remove_table_file
 from kvstore.store.state.mvcc.engine.tombstones import Tombstones
-from kvstore.store.state.mvcc.scans import LARGE, Scan, ScanBack, large_kv
+from kvstore.store.state.mvcc.scans import CHUNK_BYTES, LARGE, Scan, ScanBack, large_kv
 from kvstore.store.state.mvcc.slices import Budget, in_thread
 
-_now = Histogram.now  # saves reads an attribute lookup
 _LEVEL0_FILES_MAX: Final = 20  # RocksDB slows writes when level 0 has twice as many files
 _READS_PER_CACHE_FILL: Final = 8  # only one in this many reads fills the block cache, so it holds mostly hot blocks
 _READ_AHEAD_BYTES: Final = 64 << 10
@@ -115,6 +115,27 @@ class Engine:
         if seconds > SLOW_READ_SECONDS:
             self.cold.note_slow_read(seconds)
         return value
+
+    def get_first(self, rows: list[bytes]) -> list[bytes | None]:
+        """Read rows until their values fill a step, and return those values.
+
+        A multi-get is a little faster, but cannot stop, and each of its rows may have megabytes.
+        """
+        values: list[bytes | None] = []
+        size = 0
+        began = _now()
+        try:
+            for value in map(self._db_get, rows):
+                values.append(value)
+                size += len(value or b"")
+                if size >= CHUNK_BYTES:
+                    break
+        except Exception as error:
+            raise self.unreadable(error, rows[len(values)]) from error
+        seconds = _now() - began
+        if seconds > SLOW_READ_SECONDS:
+            self.cold.note_slow_read(seconds)
+        return values
 
     def get_latest(self, key: bytes) -> bytes | None:
         """The encoded KeyValue of a live key."""

@@ -148,6 +148,9 @@ class UncommittedReader(Reader):
     def get(self, row: bytes) -> bytes | None:
         return self.store.get(row)
 
+    def get_first(self, rows: list[bytes]) -> list[bytes | None]:
+        return self.store.get_first(rows)
+
     def scan(self, low: bytes, high: bytes) -> Scan:
         return self.store.scan(low, high)
 

@@ -22,12 +22,12 @@ to the extra rows that the request is charged for, and sets `ended` if it is the
 from typing import Final, final
 
 from kvstore.store.state.mvcc import schema
-from kvstore.store.state.mvcc.events import stored_kv
+from kvstore.store.state.mvcc.encoding import event_kv
 from kvstore.store.state.mvcc.reader import Reader
 from kvstore.store.state.mvcc.reads.rewinding import ChangedKeys, RewindingSource
 from kvstore.store.state.mvcc.reads.sources import Latest, Source
-from kvstore.store.state.mvcc.reads.versions import Version, Versions
-from kvstore.store.state.mvcc.scans import CHUNK_BYTES, SEEK_COST, Scan
+from kvstore.store.state.mvcc.reads.versions import Version, Versions, first_events
+from kvstore.store.state.mvcc.scans import SEEK_COST, Scan
 from kvstore.store.state.mvcc.view import ReadView
 
 HEAD_START: Final = 64  # events that are read before any row of `versions`
@@ -74,13 +74,7 @@ class IndexSource(Source):
 
     def kvs(self, limit: int) -> list[bytes]:
         self._begin_step()
-        kvs: list[bytes] = []
-        size = 0
-        for version in self._found_puts[:limit]:
-            if size >= CHUNK_BYTES:
-                break
-            kvs.append(stored_kv(self._reader, version.revision, version.sub))
-            size += len(kvs[-1])
+        kvs = [event_kv(event) for event in first_events(self._reader, self._found_puts[:limit])]
         self._returned_count += len(kvs)
         self._consume(len(kvs))
         return kvs

@@ -7,7 +7,7 @@ A row is the key's *prefix*, followed by the inverted revision and sub-revision 
 adjacent, and its newest change comes first.
 """
 
-from typing import Final, final
+from typing import Final, cast, final
 
 from kvstore.store.state.mvcc import schema
 from kvstore.store.state.mvcc.scans import SEEK_COST
@@ -88,3 +88,10 @@ class Versions:
         elif revision > self._newest:
             # Go to the key's first version at or before the revision `_newest`.
             self._scan.skip_to(prefix + schema.pack_u64(schema.REVISION_MAX - self._newest))
+
+
+def first_events(reader: Reader, versions: list[Version]) -> list[bytes]:
+    """Return the events of as many of the first versions as fit into one step."""
+    events = reader.get_first([schema.event_row(version.revision, version.sub) for version in versions])
+    assert None not in events, f"there is a version without its event: {versions[events.index(None)].row!r}"
+    return cast("list[bytes]", events)
