@@ -64,6 +64,8 @@ def keeps_ttl(txn: AnyTxn | None) -> bool:
 
 
 def appends_in(ops: Sequence[AnyOp]) -> list[AppendRequest]:
+    if not ops or not isinstance(ops[0], KeysOp):  # all operations of a txn have one type, and etcd's has no appends
+        return []
     return [op.request_append for op in ops if isinstance(op, KeysOp) and op.HasField("request_append")]
 
 

@@ -112,9 +112,8 @@ def _has_several_ops(branch: list[AnyOp]) -> bool:
 def _op_count(branch: Sequence[AnyOp]) -> int:
     """Count the operations of one level, where each event of an append is an operation."""
     count = len(branch)
-    if count and isinstance(branch[0], KeysOp):
-        for append in appends_in(branch):
-            count += max(0, len(append.events) - 1)
+    for append in appends_in(branch):
+        count += max(0, len(append.events) - 1)
     return count
 
 

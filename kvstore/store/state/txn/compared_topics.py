@@ -6,7 +6,6 @@ Only a txn that writes counts. One whose comparison fails must create no revisio
 compare keys themselves (queues/space/topic_keys.py).
 """
 
-from collections.abc import Iterator
 from typing import Final
 
 from kvstore.common import levels
@@ -36,9 +35,10 @@ def record_comparisons(group: WriteGroup, request: AnyTxn, ops: list[AnyOp]) -> 
             group.put(compared_key(key), b"", _NO_LEASE, None)
 
 
-def _compared_keys(request: AnyTxn) -> Iterator[bytes]:
-    for compare in request.compare:
-        yield compare.key
-    for op in (*request.success, *request.failure):
-        if op.HasField("request_txn"):
-            yield from _compared_keys(op.request_txn)
+def _compared_keys(request: AnyTxn) -> list[bytes]:
+    keys = [compare.key for compare in request.compare[:]]
+    for branch in (request.success, request.failure):
+        for op in branch[:]:
+            if op.HasField("request_txn"):
+                keys += _compared_keys(op.request_txn)
+    return keys

@@ -1,9 +1,11 @@
 """Evaluates the compares of a txn, which choose its branches. An expired key compares like a missing one."""
 
-from typing import Final
+import operator
+from collections.abc import Callable
+from typing import Any, Final, final
 
 from kvstore.common.key_ranges import range_bounds
-from kvstore.common.transactions import AnyTxn
+from kvstore.common.transactions import AnyOp, AnyTxn
 from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.pb.rpc_pb2 import Compare
 from kvstore.store.state.mvcc.reads.meter import Allowance
@@ -13,45 +15,64 @@ from kvstore.store.state.mvcc.store import Reader
 _CHUNK_KEYS_MAX: Final = 256
 _MISSING_KEY: Final = KeyValue()
 
-# Looking these up on the message class takes longer than the comparison itself.
-_VALUE: Final = Compare.VALUE
-_VERSION: Final = Compare.VERSION
-_CREATE: Final = Compare.CREATE
-_MOD: Final = Compare.MOD
-_LEASE: Final = Compare.LEASE
-_EQUAL: Final = Compare.EQUAL
-_NOT_EQUAL: Final = Compare.NOT_EQUAL
-_GREATER: Final = Compare.GREATER
-_LESS: Final = Compare.LESS
+_VALUE: Final = Compare.VALUE  # looking it up on the message class takes longer than the comparison itself
+# For each target, the field that both a Compare and a KeyValue have for it.
+_FIELDS: Final[dict[int, str]] = {
+    Compare.VALUE: "value",
+    Compare.VERSION: "version",
+    Compare.CREATE: "create_revision",
+    Compare.MOD: "mod_revision",
+    Compare.LEASE: "lease",
+}
+_OPERATORS: Final[dict[int, Callable[[Any, Any], bool]]] = {
+    Compare.EQUAL: operator.eq,
+    Compare.NOT_EQUAL: operator.ne,
+    Compare.GREATER: operator.gt,
+    Compare.LESS: operator.lt,
+}
 
 
-async def choose_path(reader: Reader, request: AnyTxn, read_limit: Allowance | None, time_budget: Budget) -> list[bool]:
-    """Return whether the compares hold, for the txn and each nested txn that will run, depth first.
+@final
+class Path:
+    """The way that a txn takes through its branches."""
 
-    Raises KvError if `read_limit` is exceeded.
+    __slots__ = ("ops", "outcomes")
+
+    def __init__(self) -> None:
+        self.outcomes: list[bool] = []  # whether the compares hold, for the txn and each nested one that will run
+        self.ops: list[AnyOp] = []  # the operations that will run, nested ones included
+
+
+async def choose_path(
+    reader: Reader, request: AnyTxn, path: Path, read_limit: Allowance | None, time_budget: Budget
+) -> None:
+    """Evaluate the compares depth first, and extend `path`. Raises KvError if `read_limit` is exceeded.
+
+    A comparison must hold for its key, or for every key of its range (etcd applyCompare).
 
     `read_limit` counts keys and bytes. `time_budget` is the time between two pauses for the event loop.
     """
     succeeded = True
-    for compare in request.compare:
-        if not await _holds(reader, compare, read_limit, time_budget):
-            succeeded = False
+    for compare in request.compare[:]:  # a slice is much faster to iterate than protobuf's container
+        if time_budget.spent():
+            await time_budget.pause()
+        if compare.range_end:
+            succeeded = await _holds_for_range(reader, compare, read_limit, time_budget)
+        else:
+            succeeded = _holds_for_single_key(reader, compare, read_limit)
+        if not succeeded:
             break
 
-    path = [succeeded]
+    path.outcomes.append(succeeded)
     branch = request.success if succeeded else request.failure
-    for op in branch:
+    for op in branch[:]:
         if op.HasField("request_txn"):
-            path += await choose_path(reader, op.request_txn, read_limit, time_budget)
-    return path
+            await choose_path(reader, op.request_txn, path, read_limit, time_budget)
+        else:
+            path.ops.append(op)
 
 
-async def _holds(reader: Reader, compare: Compare, read_limit: Allowance | None, time_budget: Budget) -> bool:
-    """Whether the comparison holds for its key, or for every key of its range (etcd applyCompare)."""
-    await time_budget.pause_if_spent()
-    if compare.range_end:
-        return await _holds_for_range(reader, compare, read_limit, time_budget)
-
+def _holds_for_single_key(reader: Reader, compare: Compare, read_limit: Allowance | None) -> bool:
     encoded_kv = reader.get_unexpired(compare.key)
     if encoded_kv is None:
         return holds_for_missing_key(compare)
@@ -94,32 +115,8 @@ def holds_for_missing_key(compare: Compare) -> bool:
 
 def holds_for_key(compare: Compare, kv: KeyValue) -> bool:
     """Compare one key. An operand that is not given counts as 0 or empty."""
-    target = compare.target
-    order = 0
-    if target == _VALUE:
-        order = _order(kv.value, compare.value)
-    elif target == _VERSION:
-        order = _order(kv.version, compare.version)
-    elif target == _CREATE:
-        order = _order(kv.create_revision, compare.create_revision)
-    elif target == _MOD:
-        order = _order(kv.mod_revision, compare.mod_revision)
-    elif target == _LEASE:
-        order = _order(kv.lease, compare.lease)
-
-    result = compare.result
-    if result == _EQUAL:
-        return order == 0
-    if result == _NOT_EQUAL:
-        return order != 0
-    if result == _GREATER:
-        return order > 0
-    if result == _LESS:
-        return order < 0
-    return True  # as in etcd, an unknown operator always holds
-
-
-def _order(left: bytes | int, right: bytes | int) -> int:
-    if left == right:
-        return 0
-    return -1 if left < right else 1  # type: ignore[operator]
+    test = _OPERATORS.get(compare.result)
+    if test is None:
+        return True  # as in etcd, an unknown operator always holds
+    name = _FIELDS.get(compare.target)
+    return test(0, 0) if name is None else test(getattr(kv, name), getattr(compare, name))

@@ -7,11 +7,11 @@ is checked against what comes before it in that order. So etcd's two exceptions 
 - A delete with the open range end "\\0" conflicts with nothing, because that end is compared literally.
 """
 
-from collections.abc import Iterable
+from collections.abc import Collection
 from typing import final
 
 from kvstore import errors
-from kvstore.common.transactions import AnyOp
+from kvstore.common.transactions import AnyOp, AnyTxn
 from kvstore.pb.keys_pb2 import KeysOp
 from kvstore.store.state.mvcc.overlay import add_interval, covers
 
@@ -24,11 +24,11 @@ class WriteSet:
         self.puts: set[bytes] = set()
         self.deleted_bounds: list[bytes] = []  # merged intervals: low, high, low, high, ...
 
-    def add_puts(self, keys: Iterable[bytes]) -> None:
-        for key in keys:
-            if key in self.puts or covers(self.deleted_bounds, key):
-                raise errors.DUPLICATE_KEY.fresh()
-            self.puts.add(key)
+    def add_puts(self, keys: Collection[bytes]) -> None:
+        count = len(self.puts) + len(keys)
+        self.puts.update(keys)
+        if len(self.puts) < count or (self.deleted_bounds and any(covers(self.deleted_bounds, key) for key in keys)):
+            raise errors.DUPLICATE_KEY.fresh()
 
     def add_deletes(self, intervals: list[tuple[bytes, bytes]]) -> None:
         for low, high in intervals:
@@ -42,21 +42,27 @@ class WriteSet:
 
 def check_no_duplicate_keys(branch: list[AnyOp]) -> WriteSet:
     """Return what the branch writes. Raises KvError if two of its writes conflict."""
-    writes = WriteSet()
-    deletes = [op.request_delete_range for op in branch if op.HasField("request_delete_range")]
-    if deletes:
-        intervals = [(delete.key, delete.range_end or delete.key + b"\0") for delete in deletes]
-        writes.add_deletes(sorted(intervals))
-
+    puts: list[bytes] = []
+    deletes: list[tuple[bytes, bytes]] = []
+    nested: list[AnyTxn] = []
     for op in branch:
-        if op.HasField("request_txn"):
-            success = check_no_duplicate_keys(list(op.request_txn.success))
-            failure = check_no_duplicate_keys(list(op.request_txn.failure))
-            # Only one of the two branches runs, so both may use the same keys.
-            writes.add_puts(success.puts | failure.puts)
-            writes.add_deletes(success.deleted_intervals() + failure.deleted_intervals())
+        if key := written_key(op):
+            puts.append(key)
+        elif op.HasField("request_delete_range"):
+            delete = op.request_delete_range
+            deletes.append((delete.key, delete.range_end or delete.key + b"\0"))
+        elif op.HasField("request_txn"):
+            nested.append(op.request_txn)
 
-    writes.add_puts([key for key in map(written_key, branch) if key])
+    writes = WriteSet()
+    writes.add_deletes(sorted(deletes))
+    for txn in nested:
+        success = check_no_duplicate_keys(list(txn.success))
+        failure = check_no_duplicate_keys(list(txn.failure))
+        # Only one of the two branches runs, so both may use the same keys.
+        writes.add_puts(success.puts | failure.puts)
+        writes.add_deletes(success.deleted_intervals() + failure.deleted_intervals())
+    writes.add_puts(puts)
     return writes
 
 

@@ -7,6 +7,7 @@ A protobuf field is a tag, a length and the content. The response of each operat
 Its header holds only the revision, and that of a nested TxnResponse is empty (etcd apply.go, newTxnResp).
 """
 
+from functools import lru_cache
 from typing import Final
 
 from kvstore.store.state.mvcc.encoding import PREV_KVS_TAG, RESPONSES_TAG, field
@@ -36,11 +37,16 @@ def nested_header(revision: int) -> bytes:
 
 def append_response(parts: list[bytes], tag: bytes, body: list[bytes], revision: int) -> None:
     """Append the response of one operation to the parts of a TxnResponse."""
-    # `nested_header` is inlined here for speed.
-    header = _EMPTY_HEADER if tag == RESPONSE_TXN else field(_HEADER_TAG, _REVISION_TAG + varint(revision))
-    size = len(header) + sum(map(len, body))
+    parts.append(_before_body(tag, sum(map(len, body)), revision))
+    parts += body
+
+
+@lru_cache(maxsize=64)  # the operations of a txn share their revision, and often the size of their response
+def _before_body(tag: bytes, body_size: int, revision: int) -> bytes:
+    header = _EMPTY_HEADER if tag == RESPONSE_TXN else nested_header(revision)
+    size = len(header) + body_size
     tag_and_length = tag + varint(size)
-    parts += (RESPONSES_TAG, varint(len(tag_and_length) + size), tag_and_length, header, *body)
+    return RESPONSES_TAG + varint(len(tag_and_length) + size) + tag_and_length + header
 
 
 def delete_response(deleted: int, prev_kvs: list[bytes]) -> bytes:

@@ -5,7 +5,7 @@ what is read and kept for it. If the response grows too costly, it is dropped, a
 """
 
 from collections.abc import Iterator, Sequence
-from typing import final
+from typing import Final, final
 
 from kvstore.common import levels
 from kvstore.common.key_ranges import range_bounds
@@ -21,6 +21,7 @@ from kvstore.store.state.mvcc.encoding import KVS_TAG, field, key_of, range_resp
 from kvstore.store.state.mvcc.group.write_group import WriteGroup
 from kvstore.store.state.mvcc.reads.meter import Meter
 from kvstore.store.state.mvcc.reads.range import range_, range_point
+from kvstore.store.state.mvcc.reads.range_result import RangeResult
 from kvstore.store.state.mvcc.slices import Budget
 from kvstore.store.state.mvcc.store import Reader
 from kvstore.store.state.mvcc.ttls import MILLISECOND, NEVER
@@ -39,6 +40,8 @@ from kvstore.store.state.txn.encoding import (
     delete_response,
 )
 from kvstore.store.state.txn.streams import NumberedAppend
+
+_KEY_TAG: Final = b"\x0a"  # RangeRequest.key
 
 
 def put_key(group: WriteGroup, request: AnyPut) -> bytes | None:
@@ -68,6 +71,18 @@ def put_key(group: WriteGroup, request: AnyPut) -> bytes | None:
     if deadline != NEVER:
         group.set_ttl(key, deadline, kept=keeps_ttl)
     return prev
+
+
+async def read_range(reader: Reader, request: RangeRequest, meter: Meter) -> RangeResult:
+    """Read a range of a txn. Raises KvError."""
+    key = request.key
+    has_options = request.SerializeToString() != field(_KEY_TAG, key)
+    if has_options:
+        return await range_(reader, request, meter)
+    result = range_point(reader, key)  # a plain get, as after a failed compare-and-swap, needs no scan
+    meter.examine(result.count, sum(map(len, result.kvs)))
+    meter.keep(result.kvs)
+    return result
 
 
 @final
@@ -157,13 +172,7 @@ class Execution:
             # Reads of past revisions bypass the write group, so write its pending rows to RocksDB first.
             await group.spill(group.budget())
         try:
-            has_no_options = request == RangeRequest(key=request.key)
-            if has_no_options:  # a plain get, as after a failed compare-and-swap, needs no scan
-                result = range_point(self._reader, request.key)
-                self._response_meter.examine(result.count, sum(map(len, result.kvs)))
-                self._response_meter.keep(result.kvs)
-            else:
-                result = await range_(self._reader, request, self._response_meter)
+            result = await read_range(self._reader, request, self._response_meter)
         except KvError as error:
             self._drop_response(self._response_meter, error)
             return b""
@@ -177,7 +186,7 @@ class Execution:
             body = await self._range(group, op.request_range)  # mypyc cannot compile an await inside a tuple
             return RESPONSE_RANGE, body
         # Only a KeysOp has the kinds that etcd lacks. The `isinstance` tests tell that to the type checker.
-        if isinstance(op, KeysOp) and kind == "request_time_to_live":
+        if kind == "request_time_to_live" and isinstance(op, KeysOp):
             return RESPONSE_TIME_TO_LIVE, time_to_live(self._reader, op.request_time_to_live.key)
 
         assert group is not None, "a txn that writes runs in a group"
@@ -211,8 +220,11 @@ class Execution:
         succeeded = next(path)
         parts = [SUCCEEDED] if succeeded else []
         branch = request.success if succeeded else request.failure
-        for op in branch:
-            if op.HasField("request_txn"):
+        for op in branch[:]:
+            if group is not None and op.HasField("request_put"):  # the most common operation never pauses
+                tag = RESPONSE_PUT
+                body = [self._put(group, op.request_put)]
+            elif op.HasField("request_txn"):
                 tag = RESPONSE_TXN
                 body = await self.run_txn(group, op.request_txn, path, budget)
             else:
@@ -224,5 +236,6 @@ class Execution:
                 append_response(parts, tag, body, self._reader.latest_revision)
             else:
                 parts.clear()
-            await budget.pause_if_spent()
+            if budget.spent():
+                await budget.pause()
         return parts

@@ -7,7 +7,6 @@ An EntryCost limits what every member must read to apply one request. Its `compa
 request's effect, and so also those for puts and quotas. Its `copies` covers the values that are written again.
 """
 
-from collections.abc import Iterator
 from typing import Final
 
 from kvstore import errors
@@ -20,40 +19,32 @@ from kvstore.store.state.mvcc.entry_cost import EntryCost
 from kvstore.store.state.mvcc.group.write_group import WriteGroup
 from kvstore.store.state.mvcc.store import Reader
 from kvstore.store.state.txn import quotas
-from kvstore.store.state.txn.compares import choose_path
+from kvstore.store.state.txn.compares import Path, choose_path
 
 _OPEN_END: Final = b"\0"  # the range_end that means "all keys from `key` on"
 
 
-async def plan_path(reader: Reader, request: AnyTxn, cost: EntryCost | None) -> list[bool]:
+async def plan_path(reader: Reader, request: AnyTxn, cost: EntryCost | None) -> Path:
     """Choose the txn's branches, and add the reads that they need on every member to `cost`. Raises KvError.
 
     `cost` is None where no limit applies: for a read-only txn outside the log, and at old feature levels.
     """
     time_slice = reader.budget()
     read_limit = None if cost is None else cost.compares
-    path = await choose_path(reader, request, read_limit, time_slice)
+    path = Path()
+    await choose_path(reader, request, path, read_limit, time_slice)
     if cost is None:
         return path
 
-    for op in ops_on_path(request, iter(path)):
+    for op in path.ops:
         if op.HasField("request_put"):
             charge_put(reader, op.request_put, cost)
         elif key := single_key(op):  # an increment, or an operation that sets or reads a TTL
             stored = reader.get_latest(key) or b""
             cost.compares.charge(keys=0, size=len(stored))  # no range is scanned, so only the bytes count
-        await time_slice.pause_if_spent()
+        if time_slice.spent():
+            await time_slice.pause()
     return path
-
-
-def ops_on_path(request: AnyTxn, path: Iterator[bool]) -> Iterator[AnyOp]:
-    """The operations that will run, nested ones included."""
-    branch = request.success if next(path) else request.failure
-    for op in branch:
-        if op.HasField("request_txn"):
-            yield from ops_on_path(op.request_txn, path)
-        else:
-            yield op
 
 
 def charge_put(reader: Reader, request: AnyPut, cost: EntryCost) -> None:

@@ -24,16 +24,14 @@ from kvstore.store.state.mvcc.latest import StoredScan
 from kvstore.store.state.mvcc.overlay import add_interval
 from kvstore.store.state.mvcc.reader import NOTHING_EXPIRED
 from kvstore.store.state.mvcc.reads.meter import Meter
-from kvstore.store.state.mvcc.reads.range import range_
 from kvstore.store.state.mvcc.store import Reader
 from kvstore.store.state.txn.compared_topics import record_comparisons
 from kvstore.store.state.txn.duplicate_keys import written_key
-from kvstore.store.state.txn.execution import Execution
+from kvstore.store.state.txn.execution import Execution, read_range
 from kvstore.store.state.txn.plan import (
     charge_put,
     check_against_state,
     check_writes,
-    ops_on_path,
     plan_path,
     refuse_revision,
 )
@@ -94,8 +92,8 @@ async def txn(
     cost = group.begin_metered_request()  # what this request may read
     limits_cost = group.feature_level >= levels.ISOLATION
     path = await plan_path(group, request, cost if limits_cost else None)
-    succeeded = path[0]  # the outermost txn comes first
-    ops = list(ops_on_path(request, iter(path)))
+    succeeded = path.outcomes[0]  # the outermost txn comes first
+    ops = path.ops
 
     # 2. Validate the operations.
     numbered: list[NumberedAppend] = []
@@ -112,7 +110,7 @@ async def txn(
     _delete_expired(group, ops)
     meter = group.meter(cost.ranges) if needs_response else None
     execution = Execution(group, meter, numbered)
-    parts = await execution.run_txn(group, request, iter(path))
+    parts = await execution.run_txn(group, request, iter(path.outcomes))
     record_comparisons(group, request, ops)
 
     if execution.error is not None:
@@ -166,9 +164,9 @@ async def read_txn(reader: Reader, request: AnyTxn, meter: Meter) -> AppliedResu
     """Carry out a read-only txn on a view. Raises KvError."""
     assert is_read_only(request)
     path = await plan_path(reader, request, cost=None)
-    check_against_state(reader, list(ops_on_path(request, iter(path))))
+    check_against_state(reader, path.ops)
     execution = Execution(reader, meter)
-    parts = await execution.run_txn(group=None, request=request, path=iter(path))
+    parts = await execution.run_txn(group=None, request=request, path=iter(path.outcomes))
     if execution.error is not None:
         raise execution.error.fresh()
     return AppliedResult(reader.current_revision, b"".join(parts))
@@ -179,9 +177,9 @@ async def measure_txn(reader: Reader, request: AnyTxn, cost: EntryCost, meter: M
     time_slice = reader.budget()
     deleted: list[bytes] = []  # merged intervals, so that a key in several deletes is counted once
     path = await plan_path(reader, request, cost)
-    for op in ops_on_path(request, iter(path)):
+    for op in path.ops:
         if op.HasField("request_range") and refuse_revision(reader, op.request_range.revision) is None:
-            await range_(reader, op.request_range, meter)
+            await read_range(reader, op.request_range, meter)
         elif op.HasField("request_delete_range") and op.request_delete_range.prev_kv:
             delete = op.request_delete_range
             low, high = range_bounds(delete.key, delete.range_end)
