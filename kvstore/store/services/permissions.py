@@ -115,5 +115,10 @@ async def check_leases(view: ReadView, who: Identity, leases: list[int], *, writ
         return
 
     refuse = table.refuse_write if write else table.refuse_read
+
+    def check_keys(keys: list[bytes]) -> None:
+        for key in keys:
+            check(refuse(who, key))
+
     for lease in leases:
-        await visit_keys(view, lease, lambda key: check(refuse(who, key)))
+        await visit_keys(view, lease, check_keys)

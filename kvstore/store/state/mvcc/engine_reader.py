@@ -22,7 +22,7 @@ from kvstore.store.state.mvcc.history.horizon import Horizon
 from kvstore.store.state.mvcc.history.kept import KeptPrefixes
 from kvstore.store.state.mvcc.latest import LatestScan, StaleRange, StoredScan, hides
 from kvstore.store.state.mvcc.reader import NOTHING_EXPIRED, Reader
-from kvstore.store.state.mvcc.scans import Scan, ScanBack
+from kvstore.store.state.mvcc.scans import LARGE, Scan, ScanBack
 from kvstore.store.state.mvcc.slices import BACKGROUND_REST, BACKGROUND_SLICE_NS, BACKUP_REST, BACKUP_SLICE_NS, Budget
 from kvstore.store.state.mvcc.store_options import StoreOptions
 from kvstore.store.state.mvcc.ttls import deadline_keys, deadline_row, ttl_rows
@@ -53,6 +53,17 @@ class EngineReader(Reader):
             return kv
         is_stale = hides(self.ended, kv)
         return None if is_stale else kv
+
+    def read_ahead(self, keys: list[bytes]) -> dict[bytes, bytes | None]:
+        """Like `get_latest` for a batch of keys. The result omits keys for which batching would not be faster."""
+        kvs: dict[bytes, bytes | None] = {}
+        keys = list(dict.fromkeys(keys))  # the messages of a topic often share one key
+        if len(keys) > 1 and not self.ended:  # a batch read would not skip stale rows
+            for position, row in enumerate(self.engine.latest_rows(keys)):
+                needs_second_read = row is not None and row[0] == LARGE  # the row only points to a large value
+                if not needs_second_read:
+                    kvs[keys[position]] = row
+        return kvs
 
     def scan_latest(self, low: bytes, high: bytes | None) -> LatestScan:
         scan = self.scan(*schema.latest_rows(low, high))

@@ -69,13 +69,23 @@ async def read_leases(reader: Reader) -> AsyncIterator[list[tuple[int, LeaseRow]
         await budget.pause_if_spent()
 
 
-async def visit_keys(reader: EngineReader, lease: int, visit: Callable[[bytes], None]) -> None:
-    """Call `visit` for each key that is bound to a lease, in key order."""
+async def visit_keys(reader: EngineReader, lease: int, visit: Callable[[list[bytes]], None]) -> None:
+    """Call `visit` with the keys that are bound to a lease, in key order and in chunks."""
     budget = reader.budget()
-    for key in _stored_keys(reader.scan(*binding_rows(lease))):
-        kv = reader.get_latest(key)
-        if kv is not None and lease_of(kv) == lease:
-            visit(key)
+    scan = reader.scan(*binding_rows(lease))
+    while rows := scan.keys(_CHUNK):
+        keys = [row[_KEY_AT:] for row in rows]
+        kvs = reader.read_ahead(keys)
+        bound: list[bytes] = []
+        for key in keys:
+            if key in kvs:
+                kv = kvs[key]
+            else:
+                kv = reader.get_latest(key)
+                await budget.pause_if_spent()
+            if kv is not None and lease_of(kv) == lease:
+                bound.append(key)
+        visit(bound)
         await budget.pause_if_spent()
 
 
@@ -84,9 +94,9 @@ async def keys_of(reader: EngineReader, lease: int) -> list[bytes]:
     keys: list[bytes] = []
     meter = Meter(reader.responses)
 
-    def keep(key: bytes) -> None:
-        meter.keep([key])
-        keys.append(key)
+    def keep(chunk: list[bytes]) -> None:
+        meter.keep(chunk)
+        keys.extend(chunk)
 
     with meter:
         await visit_keys(reader, lease, keep)

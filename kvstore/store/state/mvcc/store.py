@@ -49,7 +49,6 @@ from kvstore.store.state.mvcc.reader import NOTHING_EXPIRED, Reader
 from kvstore.store.state.mvcc.reads.count_cache import CountCache, CountsBuilder
 from kvstore.store.state.mvcc.reads.creation_order import CreationOrders
 from kvstore.store.state.mvcc.reads.page_counts import PageCounts
-from kvstore.store.state.mvcc.scans import LARGE
 from kvstore.store.state.mvcc.store_options import StoreOptions
 from kvstore.store.state.mvcc.ttls import Deadlines
 from kvstore.store.state.mvcc.view import ReadView, ViewedStore
@@ -197,17 +196,6 @@ class MvccStore(ViewedStore):
     def cluster_rows(self, low: bytes, high: bytes) -> list[tuple[bytes, bytes]]:
         """Return all rows of [low, high) at once. Use this only for small sets of rows."""
         return self.scan(low, high).rest()
-
-    def read_ahead(self, keys: list[bytes]) -> dict[bytes, bytes | None]:
-        """Like `get_latest` for a batch of keys. The result omits keys for which batching would not be faster."""
-        kvs: dict[bytes, bytes | None] = {}
-        keys = list(dict.fromkeys(keys))  # the messages of a topic often share one key
-        if len(keys) > 1 and not self.ended:  # a batch read would not skip stale rows
-            for position, row in enumerate(self.engine.latest_rows(keys)):
-                needs_second_read = row is not None and row[0] == LARGE  # the row only points to a large value
-                if not needs_second_read:
-                    kvs[keys[position]] = row
-        return kvs
 
     def read_unexpired(self, keys: list[bytes]) -> dict[bytes, bytes | None]:
         """Like `read_ahead`, for `get_unexpired`."""

@@ -100,6 +100,9 @@ class ReadView(EngineReader):
         _, kv = rows[0]
         return kv
 
+    def read_ahead(self, keys: list[bytes]) -> dict[bytes, bytes | None]:
+        return super().read_ahead(keys) if self._is_current else {}
+
     def has_lease(self, lease: int) -> bool:
         row = schema.lease_row(lease)
         return bool(self.scan(row, row + b"\0").keys(1))
