@@ -68,16 +68,23 @@ class SliceReader:
 
     def _add_until_full(self, rows: list[StoredEvent]) -> list[StoredEvent]:
         """Add rows of events to the slice, and return those that do not fit."""
-        for position, (row, event) in enumerate(rows):
-            revision, _ = schema.split_event(row)
-            if not self._revisions or self._revisions[-1].revision != revision:
-                if self._event_bytes >= self._limits.catch_up_bytes:
-                    return rows[position:]
-                self._revisions.append(RevisionEvents(revision, []))
-            self._meter.keep([event])
-            self._revisions[-1].events.append(AppliedEvent(event_key(event), event, is_delete(event), prev=None))
+        taken: list[bytes] = []
+        row_prefix = b""  # what the rows of the current revision share
+        changes: list[AppliedEvent] = []
+        for row, event in rows:
+            if row[: -schema.SUB_BYTES] != row_prefix:
+                row_prefix = row[: -schema.SUB_BYTES]
+                revision, _ = schema.split_event(row)
+                if not self._revisions or self._revisions[-1].revision != revision:
+                    if self._event_bytes >= self._limits.catch_up_bytes:
+                        break
+                    self._revisions.append(RevisionEvents(revision, []))
+                changes = self._revisions[-1].events
+            changes.append(AppliedEvent(event_key(event), event, is_delete(event), None))
+            taken.append(event)
             self._event_bytes += len(event)
-        return []
+        self._meter.keep(taken)
+        return rows[len(taken) :]
 
     async def encode(self, last_revision: int) -> wire.Slice:
         """Return the collected events as a slice. It ends before `last_revision` if previous values fill it."""
@@ -85,37 +92,29 @@ class SliceReader:
         encoded: list[wire.Encoded] = []
         for revision_events in self._revisions:
             revision = revision_events.revision
-            if self._variant & wire.PREV_KV:
-                fields = await self._encode_with_prev(revision, revision_events.events, budget)
-            else:
-                fields = await self._encode_plain(revision, revision_events.events, budget)
+            changes = revision_events.events
+            fields: list[bytes] = []
+            for start in range(0, len(changes), _CHUNK):
+                chunk = changes[start : start + _CHUNK]
+                if self._variant & wire.PREV_KV:
+                    await self._add_prevs(chunk, revision, budget)
+                fields += wire.encode_events(self._store, revision, chunk, self._variant)
+                if budget.spent():
+                    await budget.pause()
             encoded.append((revision, fields))
             if self._prev_bytes >= self._limits.catch_up_bytes:
                 return wire.Slice(encoded, revision)
         return wire.Slice(encoded, last_revision)
 
-    async def _encode_plain(self, revision: int, changes: list[AppliedEvent], budget: Budget) -> list[bytes]:
-        fields: list[bytes] = []
-        for start in range(0, len(changes), _CHUNK):
-            fields += wire.encode_events(self._store, revision, changes[start : start + _CHUNK], self._variant)
-            await budget.pause_if_spent()
-        return fields
-
-    async def _encode_with_prev(self, revision: int, changes: list[AppliedEvent], budget: Budget) -> list[bytes]:
-        """Encode one change at a time, because each previous value may be large."""
-        fields: list[bytes] = []
-        for change in changes:
-            prev = self._read_prev(change, revision)
+    async def _add_prevs(self, changes: list[AppliedEvent], revision: int, budget: Budget) -> None:
+        """Replace changes by ones with their previous value. This may pause after each value, which may be large."""
+        for position, change in enumerate(changes):
+            # A create event has no previous value, even if the same txn deleted the key first (etcd's IsCreateEvent).
+            if not change.is_delete and KeyValue.FromString(event_kv(change.event)).create_revision == revision:
+                continue
+            prev = prev_kv(self._store, change.key, revision)
             if prev is not None:
                 self._meter.keep([prev])
                 self._prev_bytes += len(prev)
-            with_prev = AppliedEvent(change.key, change.event, change.is_delete, prev)
-            fields += wire.encode_events(self._store, revision, [with_prev], self._variant)
+                changes[position] = AppliedEvent(change.key, change.event, change.is_delete, prev)
             await budget.pause_if_spent()
-        return fields
-
-    def _read_prev(self, change: AppliedEvent, revision: int) -> bytes | None:
-        # A create event has no previous value, even if the same txn deleted the key first (etcd's IsCreateEvent).
-        if not change.is_delete and KeyValue.FromString(event_kv(change.event)).create_revision == revision:
-            return None
-        return prev_kv(self._store, change.key, revision)
