@@ -9,8 +9,9 @@ For example, a queue has ten live keys and a million deleted ones. To read it as
 over a million rows, and rewinding about fifteen. But to read ten rarely changed keys as of a million revisions ago, the
 index is far cheaper.
 
-So _AdaptiveSource begins with the index. Whatever that scan wastes on rows that it does not return, it also spends on
-reading the events. Once it has all events, it switches to rewinding. Costs are counted in rows scanned.
+So _AdaptiveSource begins with the index. Whatever that scan wastes, it also spends on reading the events. Once it has
+all events, it switches to rewinding. Costs are counted in rows scanned. The waste is the rows that are not returned,
+and half a row for each key that is: the index looks up every value, where rewinding reads the unchanged ones in order.
 
 If the changed keys need too much memory, ChangedKeys lowers its `high`. The keys up to there are one *part* of the
 range, and the next part begins with the index again.
@@ -54,8 +55,9 @@ class IndexSource(Source):
 
     @property
     def excess_cost(self) -> int:
-        """How much more the scan has cost so far than looking up only the returned keys would have."""
-        return max(self._versions.cost - SEEK_COST * self._returned_count, 0)
+        """What the scan has wasted so far: the rows that it has skipped, and a part of its lookups of values."""
+        skipping_cost = max(self._versions.cost - SEEK_COST * self._returned_count, 0)
+        return skipping_cost + self._returned_count // 2
 
     def _begin_step(self) -> None:
         """Read more of the index if no puts are left over, and set this step's charge."""
