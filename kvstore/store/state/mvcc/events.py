@@ -11,6 +11,7 @@ from typing import final
 from kvstore.store.state.mvcc import schema
 from kvstore.store.state.mvcc.encoding import event_kv
 from kvstore.store.state.mvcc.history.records import first_known
+from kvstore.store.state.mvcc.scans import Scan
 from kvstore.store.state.mvcc.store import MvccStore, Reader
 
 
@@ -61,10 +62,16 @@ class RevisionEvents:
         return f"RevisionEvents({self.revision}, {self.events}{' stored' if self.stored else ''})"
 
 
-def version_at(reader: Reader, key: bytes, revision: int) -> tuple[int, int, bool] | None:
-    """The newest change of `key` at or before `revision`, as (revision, sub, whether it is a deletion)."""
-    prefix = schema.version_prefix(key)
-    rows = reader.scan(schema.version_from(key, revision), schema.version_end(prefix)).rows(1)
+def version_at(reader: Reader, key: bytes, revision: int, scan: Scan | None = None) -> tuple[int, int, bool] | None:
+    """The newest change of `key` at or before `revision`, as (revision, sub, whether it is a deletion).
+
+    Opening a scan costs more than the lookup. So many lookups share one `scan` of `versions` that covers their keys.
+    """
+    low = schema.version_from(key, revision)
+    high = schema.version_end(schema.version_prefix(key))
+    scan = scan or reader.scan(low, high)
+    scan.narrow(low, high)
+    rows = scan.rows(1)
     if not rows:
         return None
     row, change_kind = rows[0]
@@ -72,9 +79,9 @@ def version_at(reader: Reader, key: bytes, revision: int) -> tuple[int, int, boo
     return changed_at, sub, change_kind == schema.TOMBSTONE
 
 
-def kv_at(reader: Reader, key: bytes, revision: int) -> bytes | None:
+def kv_at(reader: Reader, key: bytes, revision: int, scan: Scan | None = None) -> bytes | None:
     """The encoded KeyValue of `key` as of `revision`; None if it did not exist then."""
-    version = version_at(reader, key, revision)
+    version = version_at(reader, key, revision, scan)
     if version is None:
         return None
     changed_at, sub, is_deletion = version
@@ -100,6 +107,6 @@ def has_prev_state(store: MvccStore, key: bytes, revision: int) -> bool:
     return previous >= max(store.pruned.at(key), first_known(store))
 
 
-def prev_kv(store: MvccStore, key: bytes, revision: int) -> bytes | None:
+def prev_kv(store: MvccStore, key: bytes, revision: int, scan: Scan | None = None) -> bytes | None:
     """The encoded KeyValue of `key` before `revision`; None if there was none, or if the history lacks it."""
-    return kv_at(store, key, revision - 1) if has_prev_state(store, key, revision) else None
+    return kv_at(store, key, revision - 1, scan) if has_prev_state(store, key, revision) else None

@@ -173,7 +173,7 @@ class Scan:
         self._next_row = row
 
     def narrow(self, low: bytes, high: bytes) -> None:
-        """Restrict a scan that has not begun to a part of its rows."""
+        """Begin anew, with a part of the rows for which the scan was opened."""
         self._next_row = low
         self._high = high
         self.done = low >= high

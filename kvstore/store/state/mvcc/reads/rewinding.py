@@ -99,6 +99,8 @@ class RewindingSource(Source):
         self._changes = changes
         self._scan = live_scan
         self._scan.narrow(*schema.latest_rows(low, changes.high))
+        self._version_rows = schema.version_rows(low, changes.high)
+        self._versions: Scan | None = None  # shared by the lookups of past values
         self._keys_to_undo = sorted([key for key in changes.existed_then | changes.exist_now if key >= low])
         # The rows that are rewound but not yet returned, each with its KeyValue if that is unchanged. Past values may
         # be large, so each is read only in the step that returns it.
@@ -146,7 +148,8 @@ class RewindingSource(Source):
                 continue
             if past_bytes >= CHUNK_BYTES or past_count == _PAST_VALUES_MAX:
                 break
-            past_kv = kv_at(self._reader, row.removeprefix(schema.LATEST), self._changes.revision)
+            self._versions = self._versions or self._reader.scan(*self._version_rows)
+            past_kv = kv_at(self._reader, row.removeprefix(schema.LATEST), self._changes.revision, self._versions)
             past_count += 1
             if past_kv is None:  # a topic's limits have pruned the value
                 pruned_count += 1

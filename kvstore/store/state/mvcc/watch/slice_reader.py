@@ -19,6 +19,7 @@ from kvstore.store.state.mvcc.engine_reader import EngineReader
 from kvstore.store.state.mvcc.events import AppliedEvent, RevisionEvents, prev_kv
 from kvstore.store.state.mvcc.reads.meter import Meter
 from kvstore.store.state.mvcc.reads.search import EventSearch, StoredEvent
+from kvstore.store.state.mvcc.scans import CHUNK_BYTES, Scan
 from kvstore.store.state.mvcc.slices import Budget
 from kvstore.store.state.mvcc.store import MvccStore
 from kvstore.store.state.mvcc.view import ReadView
@@ -36,6 +37,8 @@ class SliceReader:
         self._limits = limits
         self._meter = meter
         self._variant = watcher.variant  # the bits of the watcher's options
+        self._version_rows = schema.version_rows(*watcher.bounds)
+        self._versions: Scan | None = None  # shared by the lookups of previous values between two pauses
         self._scan_end_revision = watcher.next_revision + limits.catch_up_revisions
         self._revisions: list[RevisionEvents] = []
         self._event_bytes = 0
@@ -94,27 +97,35 @@ class SliceReader:
             revision = revision_events.revision
             changes = revision_events.events
             fields: list[bytes] = []
-            for start in range(0, len(changes), _CHUNK):
-                chunk = changes[start : start + _CHUNK]
+            start = 0
+            while chunk := changes[start : start + _CHUNK]:
                 if self._variant & wire.PREV_KV:
-                    await self._add_prevs(chunk, revision, budget)
+                    chunk = self._first_with_prevs(chunk, revision, budget)
                 fields += wire.encode_events(self._store, revision, chunk, self._variant)
+                start += len(chunk)
                 if budget.spent():
+                    self._versions = None  # the store may change during the pause
                     await budget.pause()
             encoded.append((revision, fields))
             if self._prev_bytes >= self._limits.catch_up_bytes:
                 return wire.Slice(encoded, revision)
         return wire.Slice(encoded, last_revision)
 
-    async def _add_prevs(self, changes: list[AppliedEvent], revision: int, budget: Budget) -> None:
-        """Replace changes by ones with their previous value. This may pause after each value, which may be large."""
-        for position, change in enumerate(changes):
+    def _first_with_prevs(self, changes: list[AppliedEvent], revision: int, budget: Budget) -> list[AppliedEvent]:
+        """Return the first changes with their previous values: at least one, and no more than fit into a step."""
+        with_prevs: list[AppliedEvent] = []
+        prev_bytes_max = self._prev_bytes + CHUNK_BYTES
+        for change in changes:
             # A create event has no previous value, even if the same txn deleted the key first (etcd's IsCreateEvent).
             if not change.is_delete and KeyValue.FromString(event_kv(change.event)).create_revision == revision:
+                with_prevs.append(change)
                 continue
-            prev = prev_kv(self._store, change.key, revision)
+            self._versions = self._versions or self._store.scan(*self._version_rows)
+            prev = prev_kv(self._store, change.key, revision, self._versions)
             if prev is not None:
                 self._meter.keep([prev])
                 self._prev_bytes += len(prev)
-                changes[position] = AppliedEvent(change.key, change.event, change.is_delete, prev)
-            await budget.pause_if_spent()
+            with_prevs.append(AppliedEvent(change.key, change.event, change.is_delete, prev))
+            if self._prev_bytes >= prev_bytes_max or budget.spent():
+                break
+        return with_prevs
