@@ -16,7 +16,7 @@ from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.store.replica import Replica
 from kvstore.store.services.history.heartbeats import limited_with_heartbeats
 from kvstore.store.services.history.requests import invalid_argument
-from kvstore.store.state.mvcc.encoding import without_value
+from kvstore.store.state.mvcc.encoding import without_values
 from kvstore.store.state.mvcc.history.changes import Bounds
 from kvstore.store.state.mvcc.history.records import (
     check_known,
@@ -50,7 +50,7 @@ async def read_state(
     yield make_response(warning=pruned_warning(store, revision, parts))
     async with aclosing(limited_with_heartbeats(batches, request.limit)) as pages:
         async for kvs, more in pages:
-            shown = map(without_value, kvs) if request.keys_only else kvs
+            shown = without_values(kvs) if request.keys_only else kvs
             yield make_response(kvs=map(KeyValue.FromString, shown), more=more)
 
 

@@ -11,6 +11,7 @@ The layouts, with tags in hexadecimal. Sizes and numbers are varints.
     delete Event  08 01  12 SIZE KeyValue, which has only a key and a mod_revision
 """
 
+from collections.abc import Iterable, Iterator
 from typing import Final
 
 from kvstore.pb.kv_pb2 import KeyValue
@@ -21,6 +22,7 @@ _TYPE_TAG: Final = 0x08  # Event.type, which only a deletion has
 _PUT_SIZE_AT: Final = 1  # the offset of the KeyValue's size in the Event of a put
 _DELETE_SIZE_AT: Final = 3
 _LEASE_TAG: Final = 0x30
+_EMPTY_VALUE: Final = b"\x2a\x00"  # appended to a KeyValue, it overrides the value
 _LEASE_FIELD_BYTES_MAX: Final = 11
 
 # Tags of repeated fields in responses.
@@ -100,20 +102,27 @@ def key_of(kv: bytes, at: int = 0) -> bytes:
     return kv[at : at + size]
 
 
+def decoded(kvs: Iterable[bytes]) -> Iterator[KeyValue]:
+    """Decode the KeyValues of one step, each into the same message, since making a message costs as much as parsing.
+
+    The message keeps the memory of all of them until it is freed.
+    """
+    message = KeyValue()
+    parse = message.ParseFromString
+    for kv in kvs:
+        parse(kv)
+        yield message
+
+
 def leases_of(kvs: list[bytes]) -> set[int]:
     """Return the lease IDs in encoded KeyValues. For speed, parse a KeyValue only if a lease tag is near its end."""
-    leases: set[int] = set()
-    for kv in kvs:
-        if _LEASE_TAG in kv[-_LEASE_FIELD_BYTES_MAX:]:
-            leases.add(KeyValue.FromString(kv).lease)
+    leases = {kv.lease for kv in decoded([kv for kv in kvs if _LEASE_TAG in kv[-_LEASE_FIELD_BYTES_MAX:]])}
     return leases - {0}  # 0 means no lease: the byte that looked like a tag was part of another field
 
 
-def without_value(kv: bytes) -> bytes:
-    """An encoded KeyValue as `keys_only` returns it."""
-    message = KeyValue.FromString(kv)
-    message.ClearField("value")
-    return message.SerializeToString()
+def without_values(kvs: list[bytes]) -> list[bytes]:
+    """The encoded KeyValues of one step, as `keys_only` returns them."""
+    return [kv.SerializeToString() for kv in decoded([kv + _EMPTY_VALUE for kv in kvs])]
 
 
 def is_erased(event: bytes) -> bool:

@@ -26,6 +26,7 @@ from rocksdict import WriteBatch
 
 from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.store.state.mvcc import schema
+from kvstore.store.state.mvcc.encoding import decoded
 from kvstore.store.state.mvcc.latest import NOWHERE, StaleLeases
 from kvstore.store.state.mvcc.reads.meter import Meter
 from kvstore.store.state.mvcc.scans import Scan
@@ -76,16 +77,13 @@ async def visit_keys(reader: EngineReader, lease: int, visit: Callable[[list[byt
     while rows := scan.keys(_CHUNK):
         keys = [row[_KEY_AT:] for row in rows]
         kvs = reader.read_ahead(keys)
-        bound: list[bytes] = []
+        messages = decoded([kv or b"" for kv in kvs.values()])  # a missing key thus has no lease
+        leases = dict(zip(kvs, [message.lease for message in messages], strict=True))
         for key in keys:
-            if key in kvs:
-                kv = kvs[key]
-            else:
-                kv = reader.get_latest(key)
+            if key not in leases:  # its value may be large
+                leases[key] = lease_of(reader.get_latest(key) or b"")
                 await budget.pause_if_spent()
-            if kv is not None and lease_of(kv) == lease:
-                bound.append(key)
-        visit(bound)
+        visit([key for key in keys if leases[key] == lease])
         await budget.pause_if_spent()
 
 

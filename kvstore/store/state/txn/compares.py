@@ -8,6 +8,7 @@ from kvstore.common.key_ranges import range_bounds
 from kvstore.common.transactions import AnyOp, AnyTxn
 from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.pb.rpc_pb2 import Compare
+from kvstore.store.state.mvcc.encoding import decoded
 from kvstore.store.state.mvcc.reads.meter import Allowance
 from kvstore.store.state.mvcc.slices import Budget
 from kvstore.store.state.mvcc.store import Reader
@@ -88,7 +89,8 @@ async def _holds_for_range(reader: Reader, compare: Compare, read_limit: Allowan
     chunk_keys = 1  # start small, since the first key that fails ends the scan
     expired_until = reader.expired_until()  # 0 if no key has expired
     while not scan.done:
-        for row, encoded_kv in scan.rows(chunk_keys):
+        rows = scan.rows(chunk_keys)
+        for (row, encoded_kv), kv in zip(rows, decoded([value for _, value in rows]), strict=True):
             if read_limit is not None:
                 # Charge each key separately. Chunk sizes may differ between members, but all members must reach the
                 # limit at the same key.
@@ -96,7 +98,7 @@ async def _holds_for_range(reader: Reader, compare: Compare, read_limit: Allowan
             if expired_until and _has_expired(reader, row, encoded_kv, expired_until):
                 continue
             has_keys = True
-            if not holds_for_key(compare, KeyValue.FromString(encoded_kv)):
+            if not holds_for_key(compare, kv):
                 return False
         chunk_keys = min(2 * chunk_keys, _CHUNK_KEYS_MAX)
         await time_budget.pause_if_spent()

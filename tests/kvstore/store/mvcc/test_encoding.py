@@ -40,7 +40,7 @@ def test_key_value_and_event_encodings_match_protobuf(
     assert delete == kv_pb2.Event(type=kv_pb2.Event.DELETE, kv=gone).SerializeToString()
     assert (encoding.event_key(delete), encoding.is_delete(delete)) == (key, True)
     message.ClearField("value")
-    assert encoding.without_value(kv) == message.SerializeToString()
+    assert encoding.without_values([kv]) == [message.SerializeToString()]
 
 
 def test_range_response_encoding_matches_protobuf() -> None:

@@ -15,7 +15,7 @@ from typing import Final
 from kvstore.common import levels
 from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.store.state.mvcc import schema
-from kvstore.store.state.mvcc.encoding import delete_event, key_value, leases_of, put_event
+from kvstore.store.state.mvcc.encoding import decoded, delete_event, key_value, leases_of, put_event
 from kvstore.store.state.mvcc.events import AppliedEvent, RevisionEvents
 from kvstore.store.state.mvcc.group.history_batch import HistoryBatch
 from kvstore.store.state.mvcc.group.reader import UncommittedReader
@@ -227,8 +227,8 @@ class KeyWriter(UncommittedReader):
         self.latest.deleted_keys += keys
         self.latest.deleted_bytes += sum(map(len, kvs))
         if leases_of(kvs):  # a fast test that avoids parsing each KeyValue
-            for key, kv in zip(keys, kvs, strict=True):
-                if lease := lease_of(kv):
+            for key, message in zip(keys, decoded(kvs), strict=True):
+                if lease := message.lease:
                     self.leases.unbind(lease, key)
         if self._emits_events:
             for position, key in enumerate(keys):

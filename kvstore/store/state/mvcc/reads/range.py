@@ -18,7 +18,7 @@ from typing import Final, final
 from kvstore import errors
 from kvstore.common.key_ranges import range_bounds
 from kvstore.pb.rpc_pb2 import RangeRequest
-from kvstore.store.state.mvcc.encoding import key_of, without_value
+from kvstore.store.state.mvcc.encoding import key_of, without_values
 from kvstore.store.state.mvcc.reader import Reader
 from kvstore.store.state.mvcc.reads.creation_order import CreationOrder, asks_for_oldest_or_newest
 from kvstore.store.state.mvcc.reads.lookahead import Lookahead
@@ -81,7 +81,7 @@ def _read_by_order(reader: Reader, request: RangeRequest, order: CreationOrder, 
     kv = reader.get_latest(key)
     assert kv is not None, "a creation order has only live keys"
     meter.examine(1, len(kv))
-    kvs = [without_value(kv) if request.keys_only else kv]
+    kvs = without_values([kv]) if request.keys_only else [kv]
     meter.keep(kvs)
     return RangeResult(kvs, order.count, has_more)
 
@@ -195,7 +195,7 @@ class _RangeRead:
 
     async def _drop_values(self) -> None:
         for position, kv in enumerate(self._kvs):
-            self._kvs[position] = without_value(kv)
+            self._kvs[position] = without_values([kv])[0]
             await self._budget.pause_if_spent()
 
 

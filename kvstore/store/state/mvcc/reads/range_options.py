@@ -6,7 +6,7 @@ number of them may fail that filter. A `limit` of 0 means no limit, and a `kv` i
 
 from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.pb.rpc_pb2 import RangeRequest
-from kvstore.store.state.mvcc.encoding import without_value
+from kvstore.store.state.mvcc.encoding import decoded, without_values
 from kvstore.store.state.mvcc.reads.sorting import needs_sort
 
 
@@ -38,15 +38,14 @@ def has_filters(request: RangeRequest) -> bool:
 def apply_filters(request: RangeRequest, kvs: list[bytes]) -> list[bytes]:
     """Apply the request's filters, and drop the values if neither the response nor the sort needs them."""
     if has_filters(request):
-        kvs = [kv for kv in kvs if _passes_filters(request, kv)]
+        kvs = [kv for kv, message in zip(kvs, decoded(kvs), strict=True) if _passes_filters(request, message)]
     if request.keys_only and request.sort_target != RangeRequest.VALUE:
-        kvs = [without_value(kv) for kv in kvs]
+        kvs = without_values(kvs)
     return kvs
 
 
-def _passes_filters(request: RangeRequest, kv: bytes) -> bool:
+def _passes_filters(request: RangeRequest, message: KeyValue) -> bool:
     """Whether the KeyValue passes the request's revision filters. Bounds are inclusive, and 0 means unbounded."""
-    message = KeyValue.FromString(kv)
     if not _is_within(message.mod_revision, request.min_mod_revision, request.max_mod_revision):
         return False
     return _is_within(message.create_revision, request.min_create_revision, request.max_create_revision)

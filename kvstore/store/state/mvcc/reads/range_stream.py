@@ -14,7 +14,7 @@ from kvstore.common.key_ranges import range_bounds
 from kvstore.common.memory_budget import SMALL_BYTES, Backlog
 from kvstore.errors import STREAM_DROPPED, Code, KvError
 from kvstore.pb.rpc_pb2 import RangeRequest
-from kvstore.store.state.mvcc.encoding import key_of, split_by_size, without_value
+from kvstore.store.state.mvcc.encoding import key_of, split_by_size, without_values
 from kvstore.store.state.mvcc.reads.meter import Meter, unmetered
 from kvstore.store.state.mvcc.reads.past import scan_at_revision
 from kvstore.store.state.mvcc.reads.range import check_revision, count_rest, range_
@@ -161,7 +161,7 @@ async def _read(
     while len(kvs) < keys_max and not source.ended:
         step_kvs = source.kvs(min(STEP_KEYS, keys_max - len(kvs)))
         if keys_only:
-            step_kvs = [without_value(kv) for kv in step_kvs]
+            step_kvs = without_values(step_kvs)
         for kv in step_kvs:
             size += len(kv)
             if size > bytes_max and kvs:

@@ -9,7 +9,7 @@ from typing import Final
 from kvstore.common.key_ranges import range_bounds
 from kvstore.pb.rpc_pb2 import RangeRequest
 from kvstore.store.state.mvcc import schema
-from kvstore.store.state.mvcc.encoding import without_value
+from kvstore.store.state.mvcc.encoding import without_values
 from kvstore.store.state.mvcc.reader import Reader
 from kvstore.store.state.mvcc.reads.range_options import has_filters
 from kvstore.store.state.mvcc.reads.range_result import RangeResult
@@ -41,7 +41,7 @@ def range_small(store: MvccStore, request: RangeRequest) -> RangeResult | None:
     if request.count_only:
         return RangeResult([], result.count, more=False)
     if request.keys_only:
-        result.kvs = [without_value(kv) for kv in result.kvs]
+        result.kvs = without_values(result.kvs)
     return result
 
 
