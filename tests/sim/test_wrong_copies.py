@@ -17,6 +17,7 @@ from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.peer_pb2 import ListPeersResponse, OpenStateRequest, RepairRequest
 from kvstore.pb.v3lock_pb2 import LockRequest
 from kvstore.store.data.repair import NO_MAJORITY, mark
+from kvstore.store.data.witnesses import unconfirmed_copy
 from kvstore.store.membership.leader_calls import OPEN_STATE
 from kvstore.store.state.mvcc import range_hash
 from kvstore.store.state.mvcc.schema import AUTH, lease_row
@@ -236,6 +237,23 @@ def test_copy_is_a_witness_once_a_round_has_confirmed_it() -> None:
         await stop(world, copy)
         await restart(world, copy)
         await until(lambda: alarmed(leader) == {wrong.id})
+
+    simulate(script, segment_bytes=512, settings=SHORT_LOG)
+
+
+def test_successor_of_a_lost_member_is_confirmed_once_that_is_removed() -> None:
+    async def script(world: World) -> None:
+        leader, _, lost = await start(world.members)
+        await stop(world, lost)
+        for _ in range(30):
+            await put(leader, b"filler", bytes(500))
+        await until(lambda: rounds(world) == 1)
+        successor = await join(world)
+        await until(lambda: rounds(world) == 2)
+        assert unconfirmed_copy(successor.config.data_dir), "two witnesses are no majority of four members"
+        async with Client(leader.address) as client:
+            await client.member_remove(lost.id)
+        await until(lambda: not unconfirmed_copy(successor.config.data_dir))
 
     simulate(script, segment_bytes=512, settings=SHORT_LOG)
 

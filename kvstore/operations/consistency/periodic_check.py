@@ -115,10 +115,10 @@ class PeriodicCheck:
         return has_news
 
     def _note_removals(self) -> bool:
-        """Return whether a member was removed since the last call, which may have settled an alarm."""
+        """Return whether a member was removed since the last call, so that the witnesses may have become a majority."""
         before = self._members
         self._members = {member.id for member in self._peers.table()}
-        return bool(self._alarms.isolated and before - self._members)
+        return bool(before - self._members)
 
     def _is_due_after_compaction(self) -> bool:
         replica = self._replica
