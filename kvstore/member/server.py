@@ -37,11 +37,11 @@ from kvstore.store.access.user_quotas import UserQuotas
 from kvstore.store.access.waiting_room import make_waiting_room
 from kvstore.store.autopilot.loop import AutopilotLoop
 from kvstore.store.clocks.clocks import Clocks
-from kvstore.store.data.catching_up import CatchUp
 from kvstore.store.data.log_and_store import OpenMember
 from kvstore.store.data.repair import is_marked_doubtful
 from kvstore.store.data.rollback import RollbackGuard
-from kvstore.store.data.sharing import StateSource
+from kvstore.store.data.snapshots.catching_up import CatchUp
+from kvstore.store.data.snapshots.sharing import StateSource
 from kvstore.store.joining.admission import Admission
 from kvstore.store.leadership import Leadership
 from kvstore.store.leases.key_expiry import KeyExpiry

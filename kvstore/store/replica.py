@@ -21,7 +21,7 @@ from kvstore.pb import rpc_pb2
 from kvstore.settings.config import ServerConfig
 from kvstore.store.background import Background
 from kvstore.store.data.log_and_store import OpenMember
-from kvstore.store.data.snapshots import Snapshots
+from kvstore.store.data.snapshots.snapshots import Snapshots
 from kvstore.store.node_settings import node_config
 from kvstore.store.periodic import Changes
 from kvstore.store.requests.batcher import Batcher, MemberState

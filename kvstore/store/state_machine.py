@@ -4,7 +4,7 @@ The store has no write-ahead log of its own: whatever was applied since its last
 Raft log. When that exceeds a limit in entries, bytes or seconds, the housekeeper flushes the store and then compacts
 the log up to the index that is now durable. The order matters: if the log were compacted first, a crash would lose what
 was only in memory. The node keeps some older entries for members that are slightly behind; a member that is further
-behind gets a snapshot (data/snapshots.py).
+behind gets a snapshot (data/snapshots/snapshots.py).
 
 The housekeeper also deletes the rows of pruned history in the background. etcd's metrics call that a compaction
 too, but it has nothing to do with the log.
@@ -19,7 +19,7 @@ from typing import Final, final
 import structlog
 
 from kvstore.common.histogram import APPLIES, COMPACTIONS
-from kvstore.store.data.snapshots import Snapshots
+from kvstore.store.data.snapshots.snapshots import Snapshots
 from kvstore.store.state.applier import Applier
 from kvstore.store.state.mvcc.engine import BUFFER_BYTES
 from kvstore.store.state.mvcc.history.pruning import Compactor

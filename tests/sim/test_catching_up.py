@@ -9,7 +9,7 @@ import pytest
 
 from kvstore.errors import TIMEOUT
 from kvstore.pb.rpc_pb2 import CORRUPT, AlarmRequest, PutRequest
-from kvstore.store.data import sharing
+from kvstore.store.data.snapshots import sharing
 from kvstore.store.membership.leader_calls import READ_STATE
 from kvstore.store.node_settings import node_config
 from kvstore.store.state.command import Op
@@ -28,7 +28,7 @@ SETTINGS = {"snapshot_count": 5, "snapshot_catchup_entries": 0, "snapshot_bytes_
 
 @pytest.fixture(autouse=True)
 def small_limits(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("kvstore.store.data.sharing.PIECE_BYTES", RATE // 4)
+    monkeypatch.setattr("kvstore.store.data.snapshots.sharing.PIECE_BYTES", RATE // 4)
     monkeypatch.setattr(
         "kvstore.store.replica.node_config", lambda *arguments: replace(node_config(*arguments), snapshot_pin_bytes=1)
     )
@@ -65,7 +65,7 @@ def test_leader_keeps_its_log_while_the_disk_has_room() -> None:
 
 
 def test_leader_without_room_says_so_and_starts_a_newer_copy(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("kvstore.store.data.catching_up.free_disk_bytes", lambda path: 0)
+    monkeypatch.setattr("kvstore.store.data.snapshots.catching_up.free_disk_bytes", lambda path: 0)
     trace = copy(lambda world, leader, source, receiver: write(leader))
     assert "gave up the log that it kept" in trace
     assert "for lack of disk space" in trace
@@ -73,7 +73,7 @@ def test_leader_without_room_says_so_and_starts_a_newer_copy(monkeypatch: pytest
 
 @pytest.mark.parametrize("step", ["write", pytest.param("finish", marks=pytest.mark.long)])
 def test_attempt_fails_if_the_disk_of_the_receiver_hangs(monkeypatch: pytest.MonkeyPatch, step: str) -> None:
-    monkeypatch.setattr("kvstore.store.data.stalls.STALL_SECONDS", 2)
+    monkeypatch.setattr("kvstore.store.data.snapshots.stalls.STALL_SECONDS", 2)
     working = getattr(SnapshotInstaller, step)
 
     async def hang_once(*arguments: object) -> None:
@@ -87,7 +87,7 @@ def test_attempt_fails_if_the_disk_of_the_receiver_hangs(monkeypatch: pytest.Mon
 
 
 def test_attempt_fails_if_the_disk_of_the_source_hangs(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("kvstore.store.data.stalls.STALL_SECONDS", 2)
+    monkeypatch.setattr("kvstore.store.data.snapshots.stalls.STALL_SECONDS", 2)
     working = sharing.in_thread
 
     async def hang_once(work: object) -> None:

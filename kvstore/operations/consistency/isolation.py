@@ -1,6 +1,6 @@
 """A member is *isolated* while the CORRUPT alarm of a comparison names it. It keeps voting, since its log is sound.
 
-It refuses clients (services/diversion.py), provides no snapshot (data/sharing.py) and no backup
+It refuses clients (services/diversion.py), provides no snapshot (data/snapshots/sharing.py) and no backup
 (operations/recovery/backups.py), and here it gives up the leadership. The alarm is part of the state, so all that
 outlasts a restart.
 """

@@ -19,7 +19,7 @@ from kvstore.errors import Code, KvError
 from kvstore.operations.backup.complete import codec, disk
 from kvstore.operations.backup.complete.archive import KIND, Header
 from kvstore.operations.backup.complete.codec import BackupError
-from kvstore.store.data.snapshots import Snapshots
+from kvstore.store.data.snapshots.snapshots import Snapshots
 from kvstore.store.replica import Replica, try_linearizable
 from kvstore.store.state.cluster.alarms import ISOLATED, isolated_members
 from kvstore.store.state.mvcc.slices import in_thread

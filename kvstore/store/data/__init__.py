@@ -1,1 +1,1 @@
-"""A member's data directory: creating and opening it, snapshots, repair, and restoring it from a backup."""
+"""A member's data directory: creating and opening it, snapshots, and repair."""

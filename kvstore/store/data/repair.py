@@ -28,9 +28,9 @@ from kvstore.common.fsync import replace_durably, sync_directory
 from kvstore.errors import Code, KvError
 from kvstore.pb.rpc_pb2 import HashKVRequest, HashKVResponse
 from kvstore.settings.config import ServerConfig
-from kvstore.store.data.fetching import begin_in_folder, fetch
 from kvstore.store.data.folders import StateFolders
-from kvstore.store.data.snapshot_writer import FolderWriter
+from kvstore.store.data.snapshots.fetching import begin_in_folder, fetch
+from kvstore.store.data.snapshots.snapshot_writer import FolderWriter
 from kvstore.store.data.witnesses import confirm_copy, correct_group, query_copies, unconfirmed_copy
 from kvstore.store.joining.static_join import query_member_list, reachable_urls
 from kvstore.store.membership.leader_calls import HASH_KV, Ask, ChannelFactory, MemberChannels, query

@@ -28,8 +28,8 @@ from typing import Any, TypeAlias
 
 from kvstore.settings.config import ServerConfig
 from kvstore.store.data.directory import OpenMember, open_member
-from kvstore.store.data.snapshot_reader import FolderReader
-from kvstore.store.data.snapshots import Snapshots, configuration_of
+from kvstore.store.data.snapshots.snapshot_reader import FolderReader
+from kvstore.store.data.snapshots.snapshots import Snapshots, configuration_of
 from kvstore.store.state.mvcc.engine import Engine
 from raft.snapshot import ReceivedSnapshot
 from raft.storage.segmented import SegmentedStorage

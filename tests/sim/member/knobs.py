@@ -21,7 +21,7 @@ _WATCHES: Final = {
 }
 _KNOBS: Final = {
     "kvstore.store.replica._watch_limits": lambda config: replace(_watch_limits(config), **_WATCHES),
-    "kvstore.store.data.sharing.PIECE_BYTES": 2048,
+    "kvstore.store.data.snapshots.sharing.PIECE_BYTES": 2048,
     "kvstore.store.state.mvcc.deletes.BIG_DELETE": 1,
     "kvstore.store.state.mvcc.deletes._CHUNK": 1,
     "kvstore.store.state.mvcc.group.deletion_writer.FILE_KEYS_MIN": 1,

@@ -8,7 +8,7 @@ from google.protobuf.message import Message
 
 from kvstore.pb.rpc_pb2 import PutRequest
 from kvstore.store.data.folders import StateFolders
-from kvstore.store.data.snapshots import FolderWriter, Snapshots, configuration_of
+from kvstore.store.data.snapshots.snapshots import FolderWriter, Snapshots, configuration_of
 from kvstore.store.state.cluster.members import ClusterTable, MemberRecord
 from kvstore.store.state.mvcc.slices import in_thread
 from kvstore.store.state.mvcc.store import StoreOptions

@@ -13,9 +13,9 @@ import pytest
 
 from kvstore.errors import TIMEOUT_CONNECTION_LOST, KvError
 from kvstore.pb.peer_pb2 import OpenStateRequest, ReadStateRequest
-from kvstore.store.data import sharing, snapshot_reader, snapshot_writer
-from kvstore.store.data.fetching import begin_in_folder, fetch
-from kvstore.store.data.snapshots import Snapshots
+from kvstore.store.data.snapshots import sharing, snapshot_reader, snapshot_writer
+from kvstore.store.data.snapshots.fetching import begin_in_folder, fetch
+from kvstore.store.data.snapshots.snapshots import Snapshots
 from kvstore.store.membership.leader_calls import OPEN_STATE, READ_STATE
 from kvstore.store.membership.traffic import PeerTraffic
 from raft.snapshot import ReceivedSnapshot, SnapshotFailed
@@ -73,7 +73,7 @@ class Members:
 
 @pytest.fixture
 async def members(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Members]:
-    monkeypatch.setattr("kvstore.store.data.transfer.RETRY_SECONDS", 0)
+    monkeypatch.setattr("kvstore.store.data.snapshots.transfer.RETRY_SECONDS", 0)
     monkeypatch.setattr(sharing, "PIECE_BYTES", PIECE_BYTES)
     members = Members(tmp_path)
     for member in (FIRST, SECOND):  # their files have the same names and sizes

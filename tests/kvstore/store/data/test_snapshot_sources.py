@@ -4,7 +4,7 @@ from unittest.mock import MagicMock, Mock
 
 from kvstore.common import descriptors
 from kvstore.pb.rpc_pb2 import AlarmRequest, AlarmType
-from kvstore.store.data.catching_up import CatchUp
+from kvstore.store.data.snapshots.catching_up import CatchUp
 from raft.core.progress import ProgressState
 from tests.kvstore.queues.state.task_support import Cluster
 
@@ -23,7 +23,7 @@ async def test_a_corrupt_follower_is_not_copied(tmp_path):
 
 
 def test_a_new_leader_offers_followers_that_have_not_responded_yet(monkeypatch):
-    monkeypatch.setattr("kvstore.store.data.catching_up.corrupt_members", lambda store: set())
+    monkeypatch.setattr("kvstore.store.data.snapshots.catching_up.corrupt_members", lambda store: set())
     states = {2: ProgressState.PROBE, 3: ProgressState.REPLICATE, 4: ProgressState.SNAPSHOT, 5: ProgressState.SNAPSHOT}
     replica = Mock()
     replica.node.status().progress = {member: Mock(state=state) for member, state in states.items()}
@@ -32,7 +32,7 @@ def test_a_new_leader_offers_followers_that_have_not_responded_yet(monkeypatch):
 
 
 def test_the_kept_log_leaves_most_file_descriptors_free(monkeypatch):
-    monkeypatch.setattr("kvstore.store.data.catching_up.free_disk_bytes", lambda path: 1 << 50)
+    monkeypatch.setattr("kvstore.store.data.snapshots.catching_up.free_disk_bytes", lambda path: 1 << 50)
     replica = Mock(config=Mock(log_segment_bytes=8 << 20))
     CatchUp(replica, MagicMock(), Mock())
     [room] = replica.node.limit_pinned_log.call_args.args

@@ -12,10 +12,10 @@ from structlog.testing import capture_logs
 
 from kvstore.pb.command_pb2 import HistoryCommand
 from kvstore.pb.rpc_pb2 import CompactionRequest, DeleteRangeRequest
-from kvstore.store.data import snapshot_reader, snapshot_writer
-from kvstore.store.data.snapshot_reader import FolderReader
-from kvstore.store.data.snapshot_writer import ROOM_BYTES
-from kvstore.store.data.snapshots import Snapshots, configuration_of
+from kvstore.store.data.snapshots import snapshot_reader, snapshot_writer
+from kvstore.store.data.snapshots.snapshot_reader import FolderReader
+from kvstore.store.data.snapshots.snapshot_writer import ROOM_BYTES
+from kvstore.store.data.snapshots.snapshots import Snapshots, configuration_of
 from kvstore.store.state.mvcc import schema
 from kvstore.store.state.mvcc.deletes import BIG_DELETE
 from kvstore.store.state.mvcc.hash import hash_kv

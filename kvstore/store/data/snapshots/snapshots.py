@@ -23,8 +23,8 @@ import structlog
 
 from kvstore.common import failpoints
 from kvstore.store.data.folders import StateFolders
-from kvstore.store.data.snapshot_reader import FolderReader
-from kvstore.store.data.snapshot_writer import FolderWriter
+from kvstore.store.data.snapshots.snapshot_reader import FolderReader
+from kvstore.store.data.snapshots.snapshot_writer import FolderWriter
 from kvstore.store.membership.member_lists import configuration_of
 from kvstore.store.state.mvcc.slices import in_thread
 from kvstore.store.state.mvcc.store import MvccStore

@@ -15,10 +15,10 @@ from typing import Final, final
 from kvstore.common import failpoints, timeouts
 from kvstore.errors import TOO_MANY_REQUESTS, Code, KvError
 from kvstore.pb.peer_pb2 import OpenStateRequest, OpenStateResponse, ReadStateRequest, ReadStateResponse
-from kvstore.store.data.snapshot_reader import FolderReader
-from kvstore.store.data.snapshots import Snapshots
-from kvstore.store.data.stalls import unless_stalled
-from kvstore.store.data.transfer import encode_response
+from kvstore.store.data.snapshots.snapshot_reader import FolderReader
+from kvstore.store.data.snapshots.snapshots import Snapshots
+from kvstore.store.data.snapshots.stalls import unless_stalled
+from kvstore.store.data.snapshots.transfer import encode_response
 from kvstore.store.membership.leader_calls import OPEN_STATE, READ_STATE, LeaderCalls
 from kvstore.store.membership.traffic import PeerTraffic
 from kvstore.store.node_settings import UNLIMITED_RATE

@@ -15,9 +15,9 @@ from google.protobuf.message import DecodeError
 
 from kvstore.errors import KvError
 from kvstore.pb.peer_pb2 import OpenStateRequest, OpenStateResponse, ReadStateRequest
-from kvstore.store.data.snapshot_writer import FolderWriter, InvalidSnapshot
-from kvstore.store.data.stalls import STALL_SECONDS
-from kvstore.store.data.transfer import Transfer
+from kvstore.store.data.snapshots.snapshot_writer import FolderWriter, InvalidSnapshot
+from kvstore.store.data.snapshots.stalls import STALL_SECONDS
+from kvstore.store.data.snapshots.transfer import Transfer
 from kvstore.store.membership.leader_calls import OPEN_STATE, READ_STATE, Ask
 from kvstore.store.state.mvcc.slices import in_thread
 from raft.errors import MalformedMessage

@@ -21,7 +21,7 @@ import structlog
 from kvstore.common.fsync import sync_directory, sync_file, write_behind
 from kvstore.store.data.folders import StateFolders
 from kvstore.store.data.layout import PART
-from kvstore.store.data.snapshot_reader import TAG_PREFIX
+from kvstore.store.data.snapshots.snapshot_reader import TAG_PREFIX
 from kvstore.store.membership.member_lists import configuration_of
 from kvstore.store.state.cluster.members import ClusterTable
 from kvstore.store.state.mvcc.store import MvccStore, StoreError, StoreOptions

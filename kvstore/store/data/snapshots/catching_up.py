@@ -18,9 +18,9 @@ from kvstore.common.failpoints import fail_async
 from kvstore.common.headroom import DISK_RESERVE_BYTES, free_disk_bytes
 from kvstore.errors import TIMEOUT, TIMEOUT_CONNECTION_LOST, Code, KvError
 from kvstore.pb.peer_pb2 import CatchUpRequest, CatchUpResponse
-from kvstore.store.data.fetching import fetch
-from kvstore.store.data.sharing import FOUND_CORRUPT
-from kvstore.store.data.stalls import TimedArrival, unless_stalled
+from kvstore.store.data.snapshots.fetching import fetch
+from kvstore.store.data.snapshots.sharing import FOUND_CORRUPT
+from kvstore.store.data.snapshots.stalls import TimedArrival, unless_stalled
 from kvstore.store.membership.leader_calls import CATCH_UP, LeaderCalls
 from kvstore.store.membership.peers import Peers
 from kvstore.store.replica import Replica

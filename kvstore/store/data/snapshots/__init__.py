@@ -1,0 +1,1 @@
+"""Snapshots between members: how one is taken, sent or fetched, resumed and installed."""
