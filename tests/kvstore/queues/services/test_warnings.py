@@ -17,6 +17,7 @@ from kvstore.client.history import follow_lists
 from kvstore.client.logs import warn
 from kvstore.client.task_ids import new_id
 from kvstore.common.idempotency import warn_of_empty_key
+from kvstore.kvctl import mirroring
 from kvstore.kvctl.commands.history.export import csv_rows
 from kvstore.kvctl.invocation import run_reporting
 from kvstore.kvctl.mirroring import Mirror
@@ -293,7 +294,7 @@ async def test_a_split_revision_of_a_mirror_warns(client: Client, capsys: pytest
     mirror = Mirror(client, client, b"a/", b"b/", 1)
     revision = await mirror.copy()
     assert "atomically" not in capsys.readouterr().err
-    await mirror._replicate([(revision, kv, True) for kv in (await client.get("a/", prefix=True)).kvs])
+    await mirror._replicate([mirroring.Change(revision, kv, True) for kv in (await client.get("a/", prefix=True)).kvs])
     assert "atomically" in capsys.readouterr().err
 
 
