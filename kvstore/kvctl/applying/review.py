@@ -110,7 +110,7 @@ async def confirm_and_commit(context: Context, plan: Plan, question: str, *, yes
     first = commit.revisions[0]
     last = commit.revisions[-1]
     revisions = f"revision {first}" if first == last else f"revisions {first} to {last}"
-    say(f"Changed {counted(len(plan.edits), 'key')} in {revisions}; `--at {first - 1}` undoes this")
+    say(f"Changed {counted(len(plan.edits), 'key')} in {revisions}; `history restore --at {first - 1}` undoes this")
     if commit.deleted_meanwhile:
         deleted = counted(commit.deleted_meanwhile, "key")
         raise Failure(f"somebody else deleted {deleted} meanwhile, so differences may remain; run the command again")

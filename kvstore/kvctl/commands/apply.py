@@ -147,6 +147,9 @@ async def _plan(
         async with other_cluster(context, "--from-cluster", from_cluster) as client:
             try:
                 puts = await _read_prefix(client, source_prefix, prefix)
+            except errors.NotConnected as error:
+                reason = f"{error.message}; check its address, and for TLS give kvstores://HOST?credentials=FOLDER"
+                raise Failure(f"the cluster of --from-cluster: {reason}", ExitCode.UNAVAILABLE) from None
             except errors.ClientError as error:
                 raise explain(error, f"the cluster of --from-cluster: {error.message}") from None
     elif prefix.startswith(source_prefix) or source_prefix.startswith(prefix):

@@ -55,7 +55,8 @@ def scan_folder(root: Path, prefix: bytes, request_bytes_max: int, left_out: Lef
                 continue
             key = prefix + os.fsencode(relative)
             if stat.S_ISLNK(status.st_mode):
-                left_out.add(relative, "a symbolic link")
+                advice = f"; for a mounted ConfigMap or Secret, name {path}/ instead" if relative == "..data" else ""
+                left_out.add(relative, f"a symbolic link{advice}")
             elif not stat.S_ISREG(status.st_mode):
                 left_out.add(relative, "not a regular file")
             elif cause := _put_problem(key, status.st_size, request_bytes_max):

@@ -125,6 +125,26 @@ async def test_source_prefix_without_a_slash_must_be_confirmed(client: Client, k
     assert await stored(client) == {"/same": "1"}
 
 
+async def test_a_mounted_config_map_is_refused_with_the_way_to_apply_it(
+    client: Client, kvctl: Kvctl, tmp_path: Path
+) -> None:
+    (mount := tmp_path / "mount").mkdir()
+    (mount / "..2027_01_05").mkdir()
+    (mount / "..2027_01_05/same").write_text("1")
+    (mount / "..data").symlink_to("..2027_01_05")
+    (mount / "same").symlink_to("..data/same")
+    refused = await kvctl("apply", str(mount), "--prefix=c/", "--yes")
+    assert (refused.code, f"name {mount}/..data/ instead" in refused.err) == (1, True)
+    assert (await kvctl("apply", f"{mount}/..data/", "--prefix=c/", "--yes")).code == 0
+    assert await stored(client) == {"same": "1"}
+
+
+async def test_the_printed_way_back_undoes_a_first_apply(client: Client, kvctl: Kvctl, file: str) -> None:
+    way_back = (await kvctl("apply", file, "--prefix=new/", "--yes")).err.split("`")[1]
+    assert (await kvctl(*way_back.split(), "new/", "--yes")).code == 0
+    assert await stored(client, "new/") == {}
+
+
 async def test_apply_leaves_leased_and_reserved_keys_alone(client: Client, kvctl: Kvctl, tmp_path: Path) -> None:
     lease = (await client.lease_grant(1000)).id
     await client.txn(then=[txn.put("lock", "1", lease=lease), txn.put("held", "1", lease=lease)])

@@ -126,4 +126,4 @@ def test_prefix_is_applied_between_clusters_with_other_limits(cluster: Cluster, 
         assert stored(there, "there/") == values
         assert run("kvctl", "diff", *command).ok() == b""
     lost = ("diff", "--prefix=here/", f"--from-cluster={other.address}", "--command-timeout=1s")
-    kvctl(cluster, *lost).failed(3, "the cluster of --from-cluster")
+    kvctl(cluster, *lost).failed(3, "the cluster of --from-cluster", "kvstores://HOST?credentials=FOLDER")

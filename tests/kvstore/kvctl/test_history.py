@@ -179,7 +179,8 @@ async def test_restore_reverts_keys_and_fails_if_they_change_concurrently(
         done = await kvctl("history", "restore", "c/", "--at", "2", "--yes")
         assert done.out == "- c/=x\ta\\tb\\x1b[31m\n- c/a\t2\n+ c/a\t1\n+ c/b\t1\n"
         assert done.err == (
-            "Keys skipped because they have or had a lease: 1\nChanged 3 keys in revision 7; `--at 6` undoes this\n"
+            "Keys skipped because they have or had a lease: 1\n"
+            "Changed 3 keys in revision 7; `history restore --at 6` undoes this\n"
         )
         assert [(kv.key, kv.value) for kv in (await client.get("", prefix=True)).kvs] == [
             *((b"c/a", b"1"), (b"c/b", b"1"), (b"c/held", b"1"), (b"d", b"1"))
