@@ -3,9 +3,12 @@
 import json
 from collections.abc import Callable
 from types import MappingProxyType
-from typing import Any
+from typing import Any, Final
 
 from kvstore.client.errors import InvalidValue
+
+# pydantic's numbers accept the line break at the end of a file, but its booleans do not, so these are read as JSON too.
+_WRONG_KINDS: Final = ("literal_error", "enum", "is_instance_of", "sequence_str", "bool_parsing")
 
 
 def converter(prefix: bytes, model: Any) -> Callable[[dict[str, bytes]], Any]:
@@ -57,7 +60,7 @@ def _reinterpret(node: Any, location: tuple[Any, ...], problem: str) -> bool:
     for part in location:  # it also names the members of unions, which are skipped
         if (isinstance(node, dict) and part in node) or (isinstance(node, list) and part in range(len(node))):
             parent, name, node = node, part, node[part]
-    is_wrong_kind = problem.endswith("_type") or problem in ("literal_error", "enum", "is_instance_of", "sequence_str")
+    is_wrong_kind = problem.endswith("_type") or problem in _WRONG_KINDS
     if parent is None or not isinstance(node, str | dict) or not (is_wrong_kind or node in ("", "null")):
         return False
     try:

@@ -46,6 +46,7 @@ convert = converter(b"app/", Settings)
     ("keys", "fields"),
     [
         ({"count": b"5", "debug": b"true", "unknown": b"x"}, {"count": 5, "debug": True}),
+        ({"count": b"5\n", "debug": b"true\r\n"}, {"count": 5, "debug": True}),
         ({"name": b"2", "level": b"2"}, {"name": "2", "level": 2}),
         ({"name": b"null", "limit": b"null"}, {"name": "null", "limit": None}),
         ({"name": b"", "limit": b"", "db": b""}, {"limit": None}),
@@ -68,6 +69,7 @@ def test_the_type_decides_how_a_key_is_read(keys, fields):
     [
         ({"count": b"secret"}, "count: Input should be a valid integer"),
         ({"count": b"true"}, "count: Input should be a valid integer"),
+        ({"debug": b"2\n"}, "debug: Input should be a valid boolean"),
         ({"count": b""}, "count: Input should be a valid integer"),
         ({"name": b"\xff"}, "name: Input should be a valid string"),
         ({"hosts": b"secret"}, "hosts: "),
