@@ -190,7 +190,7 @@ async def serve(action: str, methods: LocalMethods, scope: Scope, receive: Recei
         origin = origin_of(scope)
         order = _Order.parse(await body.whole(methods.counts.uploads))
         with _SLOTS.take(origin.peer.rpartition(":")[0]):
-            await while_connected(_stream(action, order, _LocalCalls(methods, origin), send), body.disconnect())
+            await while_connected(_stream(action, order, _LocalCalls(methods, origin), send), body.disconnect)
     except KvError as error:
         await respond(send, HTTP_STATUS[error.code], error_document(error))
     except Disconnected:

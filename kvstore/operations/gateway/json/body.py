@@ -1,8 +1,8 @@
 """Reads the body of an HTTP request, and cancels the request's work when its client disconnects."""
 
 import asyncio
-from collections.abc import AsyncGenerator, Coroutine
-from typing import Any, final
+from collections.abc import AsyncGenerator, Awaitable, Callable
+from typing import final
 
 from kvstore.common.memory_budget import ResponseBudget
 from kvstore.operations.gateway.json.memory import next_chunk
@@ -66,16 +66,21 @@ class Body:
                 return
 
 
-async def while_connected(work: Coroutine[Any, Any, None], gone: Coroutine[Any, Any, None]) -> None:
-    """Run `work`, and cancel it if `gone` returns first, which means that the client has closed the connection."""
-    working = asyncio.create_task(work)
-    tasks = [working, asyncio.create_task(gone)]
+async def while_connected(work: Awaitable[None], until_gone: Callable[[], Awaitable[None]]) -> None:
+    """Run `work`. If `until_gone` returns first, the client has disconnected: cancel `work`, and raise Disconnected."""
+    working = asyncio.current_task()
+    assert working is not None
+
+    async def watch() -> None:
+        await until_gone()
+        working.cancel()
+
+    watching = asyncio.create_task(watch())
     try:
-        await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
-        if not working.done():
-            raise Disconnected
-        await working
+        await work
+    except asyncio.CancelledError:
+        if watching.done() and not watching.cancelled() and not working.uncancel():  # nobody else has cancelled it
+            raise Disconnected from None
+        raise
     finally:
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        watching.cancel()

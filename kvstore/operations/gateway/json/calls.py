@@ -3,9 +3,8 @@
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import aclosing
-from typing import Final, final
+from typing import Any, Final, final
 
-from kvstore.common import timeouts
 from kvstore.errors import STOPPED, UPLOAD_DROPPED, Code, KvError
 from kvstore.operations.gateway.json.documents import Documents
 from kvstore.operations.gateway.json.mapping import MappingError, message_of
@@ -27,31 +26,31 @@ class JsonCalls:
         self._ops_max = ops_max
         self._uploads = methods.counts.uploads
         self._converter = Converter(methods.counts.responses)
-        # A stream waits for its next message inside an `asyncio.timeout` that has no deadline. `close_streams`
-        # interrupts the wait by making that timeout expire.
-        self._interrupts: set[asyncio.Timeout] = set()
+        self._waiting: set[asyncio.Task[Any]] = set()  # the tasks of the streams that wait for their next message
         self._is_stopping = False
 
     def close_streams(self) -> None:
         """Fail all streams with STOPPED, as etcd does when it stops. A line that is being sent is finished first."""
         self._is_stopping = True
-        while self._interrupts:
-            self._interrupts.pop().reschedule(0)  # a deadline in the past expires at once
+        while self._waiting:
+            self._waiting.pop().cancel()
 
     async def next_message(self, messages: AsyncIterator[bytes]) -> bytes | None:
         """Return the next message, or None at the end. Raises KvError, also when the member stops."""
         if self._is_stopping:
             raise STOPPED.fresh()
 
-        interrupt = timeouts.timeout(None)
-        self._interrupts.add(interrupt)
+        task = asyncio.current_task()
+        assert task is not None
+        self._waiting.add(task)
         try:
-            async with interrupt:
-                return await anext(messages, None)
-        except TimeoutError:
-            raise STOPPED.fresh() from None
+            return await anext(messages, None)
+        except asyncio.CancelledError:
+            if task not in self._waiting and not task.uncancel():  # only `close_streams` has cancelled it
+                raise STOPPED.fresh() from None
+            raise
         finally:
-            self._interrupts.discard(interrupt)
+            self._waiting.discard(task)
 
     async def call_unary(self, route: Route, document: bytes, origin: Origin) -> bytes:
         """Call a unary RPC and return its response as JSON. Raises KvError."""

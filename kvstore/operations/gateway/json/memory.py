@@ -7,7 +7,7 @@ for a slow client, and the budget may drop it at any time to make room for other
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, closing
-from functools import partial
+from functools import lru_cache, partial
 from typing import Any, Final, final
 
 from google.protobuf.message import Message
@@ -51,7 +51,9 @@ class Converter:
         `is_reserved` says that `encoded` already counts against the budget, as the messages of a stream do.
         """
         if len(encoded) < IN_PLACE_BYTES:
-            return json_of(kind.FromString(encoded), envelope)
+            if envelope:
+                return _small_line(kind, encoded, envelope)  # type: ignore[arg-type]  # a class is hashable
+            return json_of(kind.FromString(encoded))
 
         reservation = Reservation(self._budget)
         try:
@@ -67,6 +69,11 @@ class Converter:
             raise RESPONSE_DROPPED.fresh() from None
         finally:
             reservation.release()
+
+
+@lru_cache(maxsize=8)  # the watchers of a key get the same message, one after the other
+def _small_line(kind: type[Message], encoded: bytes, envelope: str) -> bytes:
+    return json_of(kind.FromString(encoded), envelope)
 
 
 def _parse_and_count(kind: type[Message], encoded: bytes) -> tuple[Message, int]:

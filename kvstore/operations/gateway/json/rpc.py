@@ -77,7 +77,7 @@ class Gateway:
         body = Body(receive, self._calls.document_bytes_max)
         try:
             serve = self._stream if route.server_streaming else self._call
-            await while_connected(serve(route, body, scope, send), body.disconnect())
+            await while_connected(serve(route, body, scope, send), body.disconnect)
         except KvError as error:
             _free_frames(error)
             if _needs_hang_up(error, scope):

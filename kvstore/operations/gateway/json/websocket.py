@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import aclosing, suppress
+from functools import partial
 from typing import final
 
 from kvstore.errors import KvError
@@ -46,7 +47,7 @@ class WebSocketCall:
 
     async def _stream(self, route: Route, origin: Origin) -> None:
         chunks: asyncio.Queue[bytes] = asyncio.Queue(maxsize=1)
-        await while_connected(self._forward(route, _dequeued(chunks), origin), self._read(chunks))
+        await while_connected(self._forward(route, _dequeued(chunks), origin), partial(self._read, chunks))
 
     async def _forward(self, route: Route, chunks: AsyncIterator[bytes], origin: Origin) -> None:
         requests = self._calls.requests(route, chunks)
