@@ -3,14 +3,13 @@
 from collections.abc import Iterable
 from functools import partial
 
-from prometheus_client.metrics_core import Metric
-
 from kvstore.member.server import KvServer
 from kvstore.operations.gateway.app import Handovers, Pages
 from kvstore.operations.gateway.health import Health
 from kvstore.operations.gateway.metrics import Metrics, Scrape
 from kvstore.operations.gateway.metrics.certificates import certificate_metrics
 from kvstore.operations.gateway.metrics.cluster import clock_metrics, peer_metrics, raft_metrics, snapshot_metrics
+from kvstore.operations.gateway.metrics.families import Metric
 from kvstore.operations.gateway.metrics.member import identity_metrics
 from kvstore.operations.gateway.metrics.quotas import space_metrics, user_quota_metrics
 from kvstore.operations.gateway.metrics.shipping import shipping_metrics

@@ -304,7 +304,7 @@ def test_metrics_show_a_missing_voter() -> None:
         await stop(world, lost)
         await until(leader.server.replica.cluster.removed)
         values = {
-            metric.name: metric.samples[0].value
+            metric.name: metric.series[0][1]
             for metric in raft_metrics(leader.server.replica, leader.server.peers, leader.server.leadership)
         }
         assert (values["kvstore_voters"], values["kvstore_voters_wanted"]) == (2, 3)

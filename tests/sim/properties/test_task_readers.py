@@ -121,9 +121,9 @@ async def check_counts(world, app):
     tasks = world.scan()
     counts = Counter((task.queue, task.state) for task in tasks)
     infos = {info.name: info for info in await world.client.tasks.queues()}
-    metrics = {metric.name: metric.samples for metric in task_metrics(server.tasks.ledger, server.log_time())}
-    gauges = {(sample.labels["queue"], sample.labels["state"]): sample.value for sample in metrics["kvstore_tasks"]}
-    behind = {sample.labels["queue"]: sample.value for sample in metrics["kvstore_tasks_behind_key"]}
+    metrics = {metric.name: metric.series for metric in task_metrics(server.tasks.ledger, server.log_time())}
+    gauges = dict(metrics["kvstore_tasks"])
+    behind = {queue: value for (queue,), value in metrics["kvstore_tasks_behind_key"]}
     for queue in QUEUES:
         info = infos.get(queue)
         for label, state in COUNTED_STATES.items():

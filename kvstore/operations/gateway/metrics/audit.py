@@ -2,10 +2,8 @@
 
 from collections.abc import Iterable
 
-from prometheus_client.metrics_core import Metric
-
 from kvstore.audit_log.stream import AuditStream
-from kvstore.operations.gateway.metrics.families import counter, gauge
+from kvstore.operations.gateway.metrics.families import Metric, counter, gauge
 
 
 def audit_metrics(stream: AuditStream | None) -> Iterable[Metric]:

@@ -4,9 +4,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from prometheus_client.metrics_core import Metric
-
-from kvstore.operations.gateway.metrics.families import counter, gauges
+from kvstore.operations.gateway.metrics.families import Metric, counter, gauges
 from kvstore.rpc.certificate_files import read_certificates
 from kvstore.rpc.certificate_policy import TLS_REFUSALS
 from kvstore.settings.cluster_key import ClusterKeySettings

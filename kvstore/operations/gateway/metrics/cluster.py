@@ -2,9 +2,7 @@
 
 from collections.abc import Iterable
 
-from prometheus_client.metrics_core import Metric
-
-from kvstore.operations.gateway.metrics.families import counter, counters, gauge, gauges, histograms, short_counters
+from kvstore.operations.gateway.metrics.families import Metric, counter, counters, gauge, gauges, histograms
 from kvstore.store.clocks.clocks import Clocks
 from kvstore.store.leadership import Leadership
 from kvstore.store.membership.peers import Peers
@@ -149,6 +147,6 @@ def snapshot_metrics(peers: Peers) -> Iterable[Metric]:
         )
         # Only successful transfers are timed, so the number of measurements is the number of successes.
         successes = {peer: sum(transfers.seconds.counts) for peer, transfers in by_peer.items()}
-        yield short_counters(f"{name}_success", f"Total number of successful snapshot {direction}s", labels, successes)
+        yield counters(f"{name}_success", f"Total number of successful snapshot {direction}s", labels, successes)
         failures = {peer: transfers.failures for peer, transfers in by_peer.items()}
-        yield short_counters(f"{name}_failures", f"Total number of snapshot {direction} failures", labels, failures)
+        yield counters(f"{name}_failures", f"Total number of snapshot {direction} failures", labels, failures)

@@ -3,14 +3,13 @@
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final, NamedTuple, final
 
-from prometheus_client import CollectorRegistry, ProcessCollector
+from prometheus_client import ProcessCollector
 from prometheus_client.exposition import CONTENT_TYPE_PLAIN_0_0_4
-from prometheus_client.metrics_core import Metric
-from prometheus_client.registry import Collector
 
 from kvstore.audit_log.record import STREAM
 from kvstore.operations.gateway.health import Health
 from kvstore.operations.gateway.metrics.audit import audit_metrics
+from kvstore.operations.gateway.metrics.families import Metric, counter, gauge
 from kvstore.operations.gateway.metrics.latencies import disk_latency_metrics, request_latency_metrics
 from kvstore.operations.gateway.metrics.member import (
     descriptor_metrics,
@@ -36,8 +35,8 @@ class Scrape(NamedTuple):
 
 
 @final
-class Metrics(Collector):
-    """Collects the metrics of one member. Each member has its own Prometheus registry."""
+class Metrics:
+    """Collects the metrics of one member."""
 
     def __init__(
         self, store: MvccStore, of_components: Callable[[Scrape], Iterable[Metric]], health: Health, counts: Counts
@@ -49,22 +48,15 @@ class Metrics(Collector):
         self._counts = counts
         self._audit = STREAM.get()
         self._scrapes = 0
-        self._scrape = Scrape()  # the registry calls `collect` without arguments
-        self._registry = CollectorRegistry()
-        self._registry.register(self)
-        ProcessCollector(registry=self._registry)  # registers itself, and adds the process_* metrics
+        self._process = ProcessCollector(registry=None)
 
     async def exposition(self, scrape: Scrape) -> bytes:
         """Return the body of /metrics."""
-        self._scrape = scrape
-        metrics = self._registry.collect()
+        metrics = self.collect(scrape)
         return await render(metrics if scrape.with_names else map(_without_names, metrics), self._store.budget())
 
-    def describe(self) -> Iterable[Metric]:
-        return []  # Prometheus calls this at registration, when the member may have no state to collect yet
-
-    def collect(self) -> Iterable[Metric]:
-        yield from self._of_components(self._scrape)
+    def collect(self, scrape: Scrape) -> Iterable[Metric]:
+        yield from self._of_components(scrape)
         yield from audit_metrics(self._audit)
         yield from disk_latency_metrics()
         yield from request_latency_metrics()
@@ -73,8 +65,14 @@ class Metrics(Collector):
         yield from descriptor_metrics()
         self._scrapes += 1
         yield from process_metrics(self._scrapes)
+        for family in self._process.collect():  # the process_* metrics
+            build = counter if family.type == "counter" else gauge
+            [sample] = family.samples
+            yield build(sample.name, family.documentation, sample.value)
 
 
 def _without_names(metric: Metric) -> Metric:
-    metric.samples = [sample for sample in metric.samples if not any(map(sample.labels.get, _NAMING_LABELS))]
-    return metric
+    naming = [at for at, label in enumerate(metric.labels) if label in _NAMING_LABELS]
+    if not naming:
+        return metric
+    return metric._replace(series=[one for one in metric.series if not any(one[0][at] for at in naming)])

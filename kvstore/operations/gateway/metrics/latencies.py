@@ -3,10 +3,8 @@
 from collections.abc import Iterable
 from typing import Final
 
-from prometheus_client.metrics_core import Metric
-
 from kvstore.common import histogram as measure
-from kvstore.operations.gateway.metrics.families import counter, histogram, histograms
+from kvstore.operations.gateway.metrics.families import Metric, counter, histogram, histograms
 
 SLOW_SECONDS: Final = 0.1  # as in etcd, applying a batch for longer than this counts as slow
 REQUEST_NAMES: Final = {  # request types that etcd names differently

@@ -6,10 +6,8 @@ from collections.abc import Iterable
 from contextlib import suppress
 from typing import Final
 
-from prometheus_client.metrics_core import Metric
-
 from kvstore.operations.gateway.health import Health
-from kvstore.operations.gateway.metrics.families import counters, gauge, gauges, short_counter
+from kvstore.operations.gateway.metrics.families import Metric, counter, counters, gauge, gauges
 from kvstore.store.membership.versions import ClusterVersions
 from kvstore.store.replica import Replica
 from kvstore.version import ETCD_VERSION
@@ -18,12 +16,8 @@ ALPHA: Final = "ALPHA"  # the maturity label that etcd gives to these feature ga
 
 
 def health_metrics(health: Health) -> Iterable[Metric]:
-    yield short_counter(
-        "etcd_server_health_success", "The total number of successful health checks", health.responses[True]
-    )
-    yield short_counter(
-        "etcd_server_health_failures", "The total number of failed health checks", health.responses[False]
-    )
+    yield counter("etcd_server_health_success", "The total number of successful health checks", health.responses[True])
+    yield counter("etcd_server_health_failures", "The total number of failed health checks", health.responses[False])
     yield gauges(
         "etcd_server_healthcheck", "The result of each kind of healthcheck.", ("type", "name"), health.last_results
     )

@@ -2,9 +2,7 @@
 
 from collections.abc import Iterable
 
-from prometheus_client.metrics_core import Metric
-
-from kvstore.operations.gateway.metrics.families import counter, counters, gauge, gauges
+from kvstore.operations.gateway.metrics.families import Metric, counter, counters, gauge, gauges
 from kvstore.queues.space.reserve import Reserve
 from kvstore.queues.state.tasks.admission.quotas import kept_bytes
 from kvstore.queues.state.tasks.ledger.assignment import Ledger

@@ -4,11 +4,9 @@ from collections import Counter
 from collections.abc import Iterable
 from typing import Final
 
-from prometheus_client.metrics_core import Metric
-
 from kvstore.common.memory_budget import ResponseBudget
 from kvstore.errors import Code
-from kvstore.operations.gateway.metrics.families import counter, counters, gauge, histograms, short_counter
+from kvstore.operations.gateway.metrics.families import Metric, counter, counters, gauge, histograms
 from kvstore.rpc.server.counts import Counts, MethodCounts, Traffic
 
 METHOD_LABELS: Final = ("grpc_type", "grpc_service", "grpc_method")
@@ -91,7 +89,7 @@ def _client_metrics(counts: Counts, served: list[MethodCounts]) -> Iterable[Metr
         yield counter(
             f"{prefix}_mvcc_range_total", "Total number of ranges seen by this member.", _succeeded(served, "KV/Range")
         )
-    yield short_counter(
+    yield counter(
         "etcd_server_learner_promote_successes",
         "The total number of successful learner promotions while this member is leader.",
         _succeeded(served, "Cluster/MemberPromote"),

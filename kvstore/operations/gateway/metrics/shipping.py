@@ -2,9 +2,7 @@
 
 from collections.abc import Iterable
 
-from prometheus_client.metrics_core import Metric
-
-from kvstore.operations.gateway.metrics.families import counter, gauge
+from kvstore.operations.gateway.metrics.families import Metric, counter, gauge
 from kvstore.operations.recovery.shipper import LogShipper
 
 

@@ -3,10 +3,8 @@
 import shutil
 from collections.abc import Iterable
 
-from prometheus_client.metrics_core import Metric
-
 from kvstore.operations.defragment import Defragmenter
-from kvstore.operations.gateway.metrics.families import counter, counters, gauge, gauges, histogram
+from kvstore.operations.gateway.metrics.families import Metric, counter, counters, gauge, gauges, histogram
 from kvstore.operations.retention.history_pruning import HistoryPruner
 from kvstore.store.leases.leases import Leases
 from kvstore.store.replica import Replica

@@ -3,9 +3,7 @@
 from collections.abc import Iterable, Sequence
 from typing import Final
 
-from prometheus_client.metrics_core import Metric
-
-from kvstore.operations.gateway.metrics.families import counters, gauges
+from kvstore.operations.gateway.metrics.families import Metric, counters, gauges
 from kvstore.pb.tasks_pb2 import Subscription
 from kvstore.queues.state.tasks.ledger.assignment import Ledger
 from kvstore.queues.state.tasks.timer_rows import SECOND

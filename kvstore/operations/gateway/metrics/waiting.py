@@ -2,9 +2,7 @@
 
 from collections.abc import Iterable
 
-from prometheus_client.metrics_core import Metric
-
-from kvstore.operations.gateway.metrics.families import counters, gauge, gauges
+from kvstore.operations.gateway.metrics.families import Metric, counters, gauge, gauges
 from kvstore.rpc.server.waiting.room import WaitingRoom
 
 

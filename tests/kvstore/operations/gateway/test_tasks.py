@@ -39,7 +39,7 @@ async def port(member: RunningMember) -> AsyncIterator[int]:
 def metrics(member: RunningMember) -> dict[tuple[str, ...], float]:
     """Return the task metrics, keyed by the metric's name and the values of its labels."""
     families = task_metrics(member.server.tasks.ledger, member.server.wall_clock())
-    return {(one.name, *one.labels.values()): one.value for family in families for one in family.samples}
+    return {(family.name, *labels): value for family in families for labels, value in family.series}
 
 
 async def test_task_lifecycle_works_over_json_and_updates_the_metrics(port: int, member: RunningMember) -> None:

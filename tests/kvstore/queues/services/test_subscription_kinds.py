@@ -78,8 +78,10 @@ async def test_subscription_to_a_topic_pattern_is_read_and_listed_with_its_lag(
         assert (one.is_ordered, one.topic, one.consumers) == (ordered, "orders.??", 1)
         assert (one.waiting + one.running, bool(one.active_consumer)) == (4, ordered)
     lag, partial, _ = subscription_metrics(await LagMeter(member.server.replica, member.server.tasks).measure())
-    assert ([one.value for one in partial.samples], one.has_more) == ([0], False)
-    assert [(one.labels["kind"], one.value) for one in lag.samples] == [("ordered" if ordered else "group", 4)]
+    assert ([value for _, value in partial.series], one.has_more) == ([0], False)
+    assert [(labels[lag.labels.index("kind")], value) for labels, value in lag.series] == [
+        ("ordered" if ordered else "group", 4)
+    ]
     async with reader(client, ordered) as opened:
         found += await take(opened, aiter(opened), 4)
     assert sorted(found) == [1, 2, 3, 4, 5, 6]
@@ -92,7 +94,7 @@ async def test_unfinished_count_of_the_lag_is_marked(
     await client.set_subscription("mail", topic="orders.*", ordered=True)
     monkeypatch.setattr(f"kvstore.queues.services.topics.lag.{limit[0]}", limit[1])
     lag, partial, _ = subscription_metrics(await LagMeter(member.server.replica, member.server.tasks).measure())
-    assert [one.value for one in (*lag.samples, *partial.samples)] == [limit[1], 1]
+    assert [value for _, value in (*lag.series, *partial.series)] == [limit[1], 1]
     [found] = await client.tasks.subscriptions()
     assert f"mail: {limit[1]}+ waiting" in _line(found)
 

@@ -162,7 +162,7 @@ async def check_vacancy_is_shown(cluster: Cluster, wanted: int) -> None:
     member = cluster.rng.choice(cluster.votes.voters)
     expected = len(cluster.votes.voters), wanted
     metrics = {
-        metric.name: metric.samples[0].value
+        metric.name: metric.series[0][1]
         for metric in raft_metrics(member.server.replica, member.server.peers, member.server.leadership)
     }
     response = await _list_peers(member)
