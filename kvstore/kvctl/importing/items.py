@@ -42,10 +42,11 @@ def scan_folder(root: Path, prefix: bytes, request_bytes_max: int, left_out: Lef
         left_out.add(os.path.relpath(error.filename or root, root), error.strerror or str(error))
 
     for folder, folders, files in os.walk(root, onerror=refuse):
-        folders.sort()
+        # Git's own files are no part of a checkout, and may hold the password of a remote.
+        folders[:] = sorted(name for name in folders if name != ".git")
         # `os.walk` silently skips links to folders. Treat them as files, so that they are reported.
         linked_folders = [name for name in folders if os.path.islink(os.path.join(folder, name))]
-        for name in sorted(files + linked_folders):
+        for name in sorted({*files, *linked_folders} - {".git"}):
             path = os.path.join(folder, name)
             relative = os.path.relpath(path, root)
             try:

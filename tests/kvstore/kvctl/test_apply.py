@@ -4,6 +4,7 @@ import asyncio
 import json
 import sys
 from collections.abc import Awaitable, Callable
+from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -15,6 +16,9 @@ from kvstore.client import Client, txn
 from kvstore.kvctl.applying import commits
 from kvstore.kvctl.applying.edits import Edit, compare
 from kvstore.kvctl.copying import KeyRange
+from kvstore.kvctl.failures import Failure
+from kvstore.kvctl.other_cluster import other_settings
+from kvstore.kvctl.settings import resolve
 from kvstore.tasks import App
 from tests.kvstore.kvctl import in_process
 from tests.kvstore.kvctl.in_process import Kvctl
@@ -137,6 +141,26 @@ async def test_a_mounted_config_map_is_refused_with_the_way_to_apply_it(
     assert (refused.code, f"name {mount}/..data/ instead" in refused.err) == (1, True)
     assert (await kvctl("apply", f"{mount}/..data/", "--prefix=c/", "--yes")).code == 0
     assert await stored(client) == {"same": "1"}
+
+
+@pytest.mark.parametrize("command", [("apply", "--yes"), ("import",)])
+async def test_gits_own_files_are_no_keys(client: Client, kvctl: Kvctl, tmp_path: Path, command: tuple[str]) -> None:
+    for name in (".git/config", "module/.git", ".gitignore", "module/port"):  # a submodule's `.git` is a file
+        (tmp_path / "checkout" / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / "checkout" / name).write_text("1")
+    assert (await kvctl(*command, str(tmp_path / "checkout"), "--prefix=new/")).code == 0
+    assert await stored(client, "new/") == {".gitignore": "1", "module/port": "1"}
+
+
+@pytest.mark.parametrize("login", [{"user": "root", "password": "secret"}, {"token_file": Path("token")}])
+def test_login_of_a_cluster_with_tls_is_not_sent_to_another_without(login: dict[str, Any]) -> None:
+    own = replace(resolve({"endpoints": "https://a.invalid:2379"}, {}), **login)
+    for plain in ("b.invalid:2379", "http://b.invalid:2379", "kvstore://b.invalid", "https://b.invalid:1,c.invalid:1"):
+        with pytest.raises(Failure, match="without TLS"):
+            other_settings(own, "--from-cluster", plain)
+    for safe in ("https://b.invalid:2379", "kvstores://b.invalid", "127.0.0.1:2379"):
+        assert other_settings(own, "--from-cluster", safe).user == login.get("user", "")
+    assert other_settings(own, "--from-cluster", "kvstore://ann:own@b.invalid").password == "own"
 
 
 async def test_the_printed_way_back_undoes_a_first_apply(client: Client, kvctl: Kvctl, file: str) -> None:
