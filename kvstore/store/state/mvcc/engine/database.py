@@ -18,7 +18,6 @@ from contextlib import asynccontextmanager, contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from struct import error as StructError
-from time import perf_counter as _now
 from typing import Final, cast, final
 
 from rocksdict import AccessType, Checkpoint, DbClosedError, Rdict, RdictIter, ReadOptions, WriteBatch
@@ -39,6 +38,7 @@ from kvstore.store.state.mvcc.engine.tombstones import Tombstones
 from kvstore.store.state.mvcc.scans import CHUNK_BYTES, LARGE, Scan, ScanBack, large_kv
 from kvstore.store.state.mvcc.slices import Budget, in_thread
 
+_now = Histogram.now  # saves reads an attribute lookup
 _LEVEL0_FILES_MAX: Final = 20  # RocksDB slows writes when level 0 has twice as many files
 _READS_PER_CACHE_FILL: Final = 8  # only one in this many reads fills the block cache, so it holds mostly hot blocks
 _READ_AHEAD_BYTES: Final = 64 << 10
