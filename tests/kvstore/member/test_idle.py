@@ -16,7 +16,7 @@ from tests.support.ports import free_ports
 # These modules are imported only when needed, such as for a certificate, a password, a token or an HTTP/1.1 request.
 WITHOUT = {
     *("bcrypt", "cryptography", "jwt", "email", "h11", "multiprocessing", "prometheus_client", "starlette", "uvicorn"),
-    *("wsproto", "click", "rich", "tenacity", "typer", "yaml", "google.protobuf.json_format"),
+    *("httptools", "wsproto", "click", "rich", "tenacity", "typer", "yaml", "google.protobuf.json_format"),
     *("grpc_reflection.v1alpha", "kvstore.client", "kvstore.operations.gateway.app", "kvstore.kvctl"),
     *("kvstore.rpc.client.grpcio", "kvstore.rpc.server.grpcio"),
 }

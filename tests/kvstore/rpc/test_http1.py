@@ -12,8 +12,11 @@ from typing import Any
 import pytest
 import uvloop
 
+from kvstore.common.memory_budget import ResponseBudget
 from kvstore.rpc.server.http1 import Http1Handover, Http1Limits, Http1Listener
 from kvstore.rpc.tls import ServerTls, client_context
+from tests.kvstore.fuzz.guided import support
+from tests.kvstore.fuzz.guided.support import Wire, chunks
 from tests.support.certificates import Certificates
 from tests.support.waiting import until
 
@@ -266,6 +269,75 @@ def test_oversized_request_head_is_rejected(run: Callable[[Awaitable[None]], Non
             writer.close()
 
     run(test())
+
+
+POSTED = b"POST /x HTTP/1.1\r\nhost: a\r\n"
+CHUNKED = POSTED + b"transfer-encoding: chunked\r\n\r\n"
+REFUSED = {
+    "the beginning of TLS": b"\x16\x03\x01",
+    "no host": b"GET /x HTTP/1.1\r\n\r\n",
+    "two hosts": POSTED + b"host: b\r\n\r\n",
+    "no version": b"GET /x\r\n\r\n",
+    "two lengths": POSTED + b"content-length: 1\r\ncontent-length: 2\r\n\r\n",
+    "another encoding": POSTED + b"transfer-encoding: gzip, chunked\r\n\r\n",
+    "a chunk that ends without CR": CHUNKED + b"1\r\na\n0\r\n\r\n",
+    "a long chunk extension": CHUNKED + b"1;" + b"x" * 10_000,
+    "a long trailer": CHUNKED + b"0\r\nx: " + b"y" * 10_000,
+    "many trailers": CHUNKED + b"0\r\n" + b"x: y\r\n" * 2000,
+}
+SERVED = {  # each has the body "abc"
+    "a length": POSTED + b"content-length: 3 \r\n\r\nabc",
+    "chunks": CHUNKED + b"1;x=y\r\na\r\n2\r\nbc\r\n0\r\n\r\n",
+    "a trailer": CHUNKED + b"3\r\nabc\r\n0\r\nx: y\r\n\r\n",
+    "lines without CR": b"POST /x HTTP/1.1\nhost: a\ncontent-length: 3\n\nabc",
+    "Java's offer of HTTP/2": POSTED + b"Connection: Upgrade\r\nUpgrade: h2c\r\nContent-Length: 3\r\n\r\nabc",
+}
+
+
+def exchange(app: Any, reads: list[bytes]) -> bytes:
+    async def serve() -> bytes:
+        return await Wire(Http1Handover(app, Http1Limits(head_bytes_max=4096)).protocol()).exchange(reads)
+
+    return support.run(serve())
+
+
+@pytest.mark.parametrize("size", [1, 100_000])
+@pytest.mark.parametrize("name", REFUSED)
+def test_invalid_request_is_refused_however_it_is_split(name: str, size: int) -> None:
+    assert exchange(App(), chunks(REFUSED[name], size)).startswith(b"HTTP/1.1 400 ")
+
+
+@pytest.mark.parametrize("name", SERVED)
+def test_pipelined_requests_are_served_wherever_they_are_split(name: str) -> None:
+    requests = SERVED[name] * 2 + GET
+    for at in range(len(requests)):
+        responses = exchange(App(), [requests[:at], requests[at:]]).split(b"HTTP/1.1 200 OK")[1:]
+        assert [response.partition(b"\r\n\r\n")[2] for response in responses] == [b"abc", b"abc", b""]
+
+
+def test_application_sees_neither_trailers_nor_spaces_after_a_header() -> None:
+    seen = []
+
+    async def app(scope: Any, receive: Any, send: Any) -> None:
+        await App()(scope, receive, send)
+        seen.extend(scope["headers"])
+
+    exchange(app, [CHUNKED.replace(b"host: a", b"host: a \t") + b"0\r\nauthorization: t\r\n\r\n"])
+    assert seen == [(b"host", b"a"), (b"transfer-encoding", b"chunked")]
+
+
+async def test_pipelined_requests_wait_unparsed_and_count_against_the_budget() -> None:
+    app = App()
+    uploads = ResponseBudget()
+    connection = Http1Handover(app, uploads=uploads).protocol()
+    wire = Wire(connection)
+    connection.data_received(GET.replace(b"/x", b"/wait") + GET * 100)
+    await app.waiting.wait()
+    assert (uploads.used, wire.written) == (len(GET) * 100, b"")
+    app.release.set()
+    await until(lambda: wire.written.count(b"HTTP/1.1 200 ") == 101)
+    assert uploads.used == 0
+    wire.close()
 
 
 def test_connection_beyond_the_limit_serves_one_get_and_refuses_the_rest(

@@ -9,6 +9,7 @@ application. Uvicorn's server, signal handlers and access log are not used.
     listener.py     ports that serve only HTTP/1.1
     handover.py     configures uvicorn, and hands connections to it
     connection.py   one HTTP connection; websocket.py has one WebSocket
+    pieces.py       cuts a connection's bytes into the pieces that its parser gets
     slots.py        the limits that uvicorn lacks: which connections are admitted, and which are evicted
     writing.py      joins small writes, and splits large ones
 """

@@ -8,7 +8,7 @@ from functools import partial
 from typing import Any, final
 
 from uvicorn.config import Config
-from uvicorn.protocols.http.h11_impl import H11Protocol
+from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol
 from uvicorn.server import ServerState
 
 from kvstore.common.memory_budget import ResponseBudget
@@ -42,7 +42,7 @@ class Http1Handover:
         self.slots = Slots(self.limits, on_poll=self._update_date)
         self._config = Config(
             self._serve,
-            http=H11Protocol,
+            http=HttpToolsProtocol,
             ws=partial(WebSocket, self.slots, self._uploads),  # type: ignore[arg-type]  # uvicorn calls it like a class
             ws_max_size=self.limits.websocket_bytes_max,
             ws_per_message_deflate=False,  # a few compressed bytes could expand to a huge message
@@ -54,7 +54,6 @@ class Http1Handover:
             proxy_headers=False,
             server_header=False,
             timeout_keep_alive=self.limits.idle_seconds,
-            h11_max_incomplete_event_size=self.limits.head_bytes_max,
         )
         self._config.load()
         self._loop = asyncio.get_running_loop()

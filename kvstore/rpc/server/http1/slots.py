@@ -94,7 +94,7 @@ class Slots:
         """`on_poll` is called for the first connection, and then every second while any is open."""
         self.open: set[Occupant] = set()  # including the overflow connections
         self.is_stopping = False
-        self._limits = limits
+        self.limits = limits
         self._on_poll = on_poll
         self._loop = asyncio.get_running_loop()
         self._overflow: dict[Occupant, asyncio.TimerHandle] = {}  # each with the timer that will close it
@@ -116,7 +116,7 @@ class Slots:
         # Check again. There may have been nothing to evict, or the new connection's file descriptor may be too high,
         # which an eviction does not change.
         if not self._has_slot(transport):
-            if not may_overflow or len(self._overflow) >= self._limits.overflow_max:
+            if not may_overflow or len(self._overflow) >= self.limits.overflow_max:
                 self.refuse(transport)
                 transport.close()
                 return False
@@ -167,7 +167,7 @@ class Slots:
 
         The kernel assigns the lowest free descriptor, so a high number means that the process is running out of them.
         """
-        return self._slots_in_use < self._limits.connections_max and _descriptor(transport) < http1_ceiling()
+        return self._slots_in_use < self.limits.connections_max and _descriptor(transport) < http1_ceiling()
 
     def _add_overflow(self, connection: Occupant) -> None:
         """Admit an overflow connection for a limited time.
@@ -178,7 +178,7 @@ class Slots:
         overflow_ceiling = (http1_ceiling() + ceiling(Callers.CLIENTS)) // 2
         if _descriptor(connection.transport) >= overflow_ceiling:
             self._evict_overflow()  # the last descriptors must stay free
-        self._overflow[connection] = self._loop.call_later(self._limits.overflow_seconds, connection.transport.abort)
+        self._overflow[connection] = self._loop.call_later(self.limits.overflow_seconds, connection.transport.abort)
 
     def _evict_stalled(self) -> None:
         """Abort the connection that has been stalled for longest, if there is one."""
@@ -204,7 +204,7 @@ class Slots:
         for connection in list(self.open):
             progress = connection.waits_for()
             connection.stall.poll(progress, now)
-            if connection.stall.seconds >= self._limits.still_seconds:
+            if connection.stall.seconds >= self.limits.still_seconds:
                 self._stalled.append(connection)
 
             # Idle connections are not polled, because TCP keepalive detects their unreachable clients. This saves a

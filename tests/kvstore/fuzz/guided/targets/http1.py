@@ -1,7 +1,7 @@
 """Fuzzes the gateway over HTTP/1.1 and WebSocket, up to the handlers. Each piece of an input is one socket read.
 
-h11 and wsproto parse the bytes, and kvstore interprets the paths, headers and bodies. No request may cause an internal
-error, and no resource may stay allocated after the client disconnects.
+httptools and wsproto parse the bytes, and kvstore interprets the paths, headers and bodies. No request may cause an
+internal error, and no resource may stay allocated after the client disconnects.
 """
 
 import re
@@ -23,7 +23,7 @@ from tests.kvstore.fuzz.guided.support import CUT, Responder, Wire, run
 
 MODULES = (
     *("kvstore.operations.gateway.access", "kvstore.operations.gateway.json", "kvstore.operations.gateway.ui"),
-    *("kvstore.rpc.server.http1", "h11._readers", "uvicorn.protocols.http", "uvicorn.protocols.websockets"),
+    *("kvstore.rpc.server.http1", "uvicorn.protocols.http", "uvicorn.protocols.websockets"),
 )
 HEADERS = (
     *(b"origin: http://b", b"grpc-timeout: 9S", b"idempotency-key: k", b"authorization: Bearer t"),

@@ -1,0 +1,88 @@
+"""Cuts the bytes of a connection into pieces for httptools, none of which reaches into the next request.
+
+httptools parses all that it is given, and has no limits: it would start every pipelined request at once, and keep a
+header of any length. So it gets a head only when that is complete, and then no more than the head's body.
+"""
+
+import re
+from typing import Final, final
+
+_END_OF_HEAD: Final = re.compile(rb"\n\r?\n")
+# httptools skips the body of a request that offers an upgrade, as Java's client does to h2c. Such offers are ignored.
+_OTHER_UPGRADE: Final = re.compile(rb"\nupgrade:(?![ \t]*+websocket[ \t]*+\n)[^\n]*+", re.IGNORECASE)
+
+
+class Malformed(Exception):
+    """The request is invalid or too long."""
+
+
+@final
+class Pieces:
+    """The connection reports what its parser finds in each piece: `begin_body`, `note_content` and `end_body`."""
+
+    def __init__(self, head_bytes_max: int) -> None:
+        """The limit holds for a head, and also for what lies between the chunks of a body or after them."""
+        self.buffer = bytearray()
+        self.is_in_body = False
+        self._head_bytes_max = head_bytes_max
+        self._searched = 0  # the end of the head is not before this offset
+        self._body_bytes_left: int | None = None  # None if the body has chunks
+        self._framing_bytes = 0  # the chunk headers and trailers that the parser got since the last content
+
+    @property
+    def held_bytes(self) -> int:
+        """The bytes that are here or in the parser, and belong to no request's content yet."""
+        return len(self.buffer) + self._framing_bytes
+
+    def add(self, data: bytes) -> None:
+        self.buffer += data
+
+    def begin_body(self, length: int | None) -> None:
+        self.is_in_body = True
+        self._body_bytes_left = length
+
+    def note_content(self) -> None:
+        self._framing_bytes = 0
+
+    def end_body(self) -> None:
+        self.is_in_body = False
+        self._framing_bytes = 0
+
+    def take(self) -> bytes:
+        """Return the next piece of the buffer, which must not be empty, or b"" if it must grow. Raises Malformed."""
+        if not self.is_in_body:
+            return self._head()
+        if self._body_bytes_left is None:
+            return self._line()
+        piece = self._cut(self._body_bytes_left)
+        self._body_bytes_left -= len(piece)
+        return piece
+
+    def _head(self) -> bytes:
+        if self.buffer[0] <= ord(" "):  # a client that speaks TLS would wait in vain
+            raise Malformed("a request begins with its method")
+        end = _END_OF_HEAD.search(self.buffer, self._searched, self._head_bytes_max)
+        if end is None:
+            if len(self.buffer) >= self._head_bytes_max:
+                raise Malformed("the head is too long")
+            self._searched = max(0, len(self.buffer) - len(b"\n\r"))
+            return b""
+
+        self._searched = 0
+        # As in etcd, a head's lines may lack the CR. httptools could allow that only for chunks too, which is unsafe.
+        lines = self._cut(end.end()).replace(b"\r\n", b"\n")
+        return _OTHER_UPGRADE.sub(b"", lines).replace(b"\n", b"\r\n")
+
+    def _line(self) -> bytes:
+        """A body with chunks ends at the end of a line, so return at most one."""
+        room = self._head_bytes_max - self._framing_bytes
+        if not room:
+            raise Malformed("a chunk's header or the trailers are too long")
+        piece = self._cut(self.buffer.find(b"\n", 0, room) + 1 or room)
+        self._framing_bytes += len(piece)
+        return piece
+
+    def _cut(self, size: int) -> bytes:
+        piece = bytes(memoryview(self.buffer)[:size])
+        del self.buffer[:size]
+        return piece
