@@ -340,6 +340,30 @@ async def test_pipelined_requests_wait_unparsed_and_count_against_the_budget() -
     wire.close()
 
 
+async def test_pipelined_requests_are_read_no_faster_than_they_are_served() -> None:
+    async def app(scope: Any, receive: Any, send: Any) -> None:
+        async def send_later(message: Any) -> None:
+            await asyncio.sleep(0)  # as during a call, when the connection may be read
+            await send(message)
+
+        await App()(scope, receive, send_later)
+
+    uploads = ResponseBudget()
+    limits = Http1Limits(head_bytes_max=200)
+    connection = Http1Handover(app, limits, uploads=uploads).protocol()
+    wire = Wire(connection)
+    unsent = b"POST /x HTTP/1.1\r\nhost: a\r\ncontent-length: 3\r\n\r\nabc" * 300
+    read_bytes = 1000  # reads end within heads and within bodies
+    async with asyncio.timeout(WAIT_SECONDS):
+        while wire.written.count(b"HTTP/1.1 200 ") < 300:
+            if unsent and wire.is_reading():
+                connection.data_received(unsent[:read_bytes])
+                unsent = unsent[read_bytes:]
+            assert uploads.used < limits.head_bytes_max + read_bytes
+            await asyncio.sleep(0)
+    wire.close()
+
+
 def test_connection_beyond_the_limit_serves_one_get_and_refuses_the_rest(
     run: Callable[[Awaitable[None]], None],
 ) -> None:

@@ -17,6 +17,7 @@ from functools import partial
 from typing import Any, Final, final
 
 from uvicorn.config import Config
+from uvicorn.protocols.http.flow_control import FlowControl
 from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol
 from uvicorn.server import ServerState
 
@@ -32,6 +33,19 @@ BAD_REQUEST_RESPONSE: Final = (
     b"HTTP/1.1 400 Bad Request\r\ncontent-type: text/plain; charset=utf-8\r\nconnection: close\r\n\r\n"
     b"Invalid HTTP request received."
 )
+
+
+@final
+class _Flow(FlowControl):
+    """uvicorn resumes reading for each request, but one read may bring thousands of pipelined ones."""
+
+    def __init__(self, transport: asyncio.Transport, pieces: Pieces) -> None:
+        super().__init__(transport)
+        self._pieces = pieces
+
+    def resume_reading(self) -> None:
+        if not self._pieces.is_full:
+            super().resume_reading()
 
 
 @final
@@ -66,6 +80,7 @@ class Connection(HttpToolsProtocol):
         self.liveness = coalescing.liveness
         self._partial_head = Backlog(self._uploads, transport.abort)
         super().connection_made(coalescing)  # type: ignore[arg-type]  # it has all methods of a transport
+        self.flow = _Flow(self.transport, self._pieces)
         self.app_state[WRITE_CHUNK] = partial(write_chunk, self.transport, self.flow)
         self.app_state[HANG_UP] = self._hang_up
         self._admit(transport)
@@ -205,6 +220,7 @@ class Connection(HttpToolsProtocol):
 
     def handle_websocket_upgrade(self) -> None:
         self._pieces.buffer.clear()  # a client must wait for the end of the handshake
+        self.flow.resume_reading()
         self._partial_head.close()
         self._slots.release(self)  # a WebSocket takes over the connection's slot
         super().handle_websocket_upgrade()

@@ -34,6 +34,11 @@ class Pieces:
         """The bytes that are here or in the parser, and belong to no request's content yet."""
         return len(self.buffer) + self._framing_bytes
 
+    @property
+    def is_full(self) -> bool:
+        """Whether so many pipelined requests wait that the next head must be among them."""
+        return len(self.buffer) >= self._head_bytes_max
+
     def add(self, data: bytes) -> None:
         self.buffer += data
 
@@ -63,7 +68,7 @@ class Pieces:
             raise Malformed("a request begins with its method")
         end = _END_OF_HEAD.search(self.buffer, self._searched, self._head_bytes_max)
         if end is None:
-            if len(self.buffer) >= self._head_bytes_max:
+            if self.is_full:
                 raise Malformed("the head is too long")
             self._searched = max(0, len(self.buffer) - len(b"\n\r"))
             return b""

@@ -116,6 +116,9 @@ class Wire(asyncio.Transport):
     def set_protocol(self, protocol: Any) -> None:
         self._protocol = protocol
 
+    def is_reading(self) -> bool:
+        return not self._is_paused
+
     def pause_reading(self) -> None:
         self._is_paused = True
 
