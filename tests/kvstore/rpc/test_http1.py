@@ -14,6 +14,7 @@ import uvloop
 
 from kvstore.common.memory_budget import ResponseBudget
 from kvstore.rpc.server.http1 import Http1Handover, Http1Limits, Http1Listener
+from kvstore.rpc.server.http1.pieces import Pieces
 from kvstore.rpc.tls import ServerTls, client_context
 from tests.kvstore.fuzz.guided import support
 from tests.kvstore.fuzz.guided.support import Wire, chunks
@@ -614,3 +615,15 @@ def test_listener_fails_without_a_certificate_or_if_the_port_is_in_use(
         listener.close()
 
     run(test())
+
+
+def test_chunk_reaches_the_parser_whole_although_it_has_many_lines() -> None:
+    content = b"\n" * 100_000
+    pieces = Pieces(head_bytes_max=1000)
+    pieces.begin_body(None)
+    pieces.add(b"%x" % len(content))
+    assert pieces.take() == b""
+    pieces.add(b";name=1\r\n" + content + b"\r\n0\r\n\r\n")
+    assert pieces.take() == b"186a0;name=1\r\n"
+    pieces.begin_chunk()
+    assert [pieces.take(), pieces.take()] == [content, b"\r\n"]

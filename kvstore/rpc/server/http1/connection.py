@@ -174,6 +174,9 @@ class Connection(HttpToolsProtocol):
         super().on_headers_complete()
         self._pieces.begin_body(length)
 
+    def on_chunk_header(self) -> None:
+        self._pieces.begin_chunk()
+
     def on_body(self, body: bytes) -> None:
         self._pieces.note_content()
         super().on_body(body)

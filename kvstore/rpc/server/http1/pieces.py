@@ -8,6 +8,7 @@ import re
 from typing import Final, final
 
 _END_OF_HEAD: Final = re.compile(rb"\n\r?\n")
+_CHUNK_SIZE: Final = re.compile(rb"[0-9a-fA-F]+")
 # httptools skips the body of a request that offers an upgrade, as Java's client does to h2c. Such offers are ignored.
 _OTHER_UPGRADE: Final = re.compile(rb"\nupgrade:(?![ \t]*+websocket[ \t]*+\n)[^\n]*+", re.IGNORECASE)
 
@@ -18,7 +19,7 @@ class Malformed(Exception):
 
 @final
 class Pieces:
-    """The connection reports what its parser finds in each piece: `begin_body`, `note_content` and `end_body`."""
+    """The connection reports what its parser finds in each piece: `begin_body`, `begin_chunk` and so on."""
 
     def __init__(self, head_bytes_max: int) -> None:
         """The limit holds for a head, and also for what lies between the chunks of a body or after them."""
@@ -27,6 +28,8 @@ class Pieces:
         self._head_bytes_max = head_bytes_max
         self._searched = 0  # the end of the head is not before this offset
         self._body_bytes_left: int | None = None  # None if the body has chunks
+        self._last_line = b""
+        self._chunk_bytes_left = 0
         self._framing_bytes = 0  # the chunk headers and trailers that the parser got since the last content
 
     @property
@@ -46,6 +49,10 @@ class Pieces:
         self.is_in_body = True
         self._body_bytes_left = length
 
+    def begin_chunk(self) -> None:
+        """The parser has accepted the last line as a chunk's header."""
+        self._chunk_bytes_left = int(_CHUNK_SIZE.findall(self._last_line)[0], 16)
+
     def note_content(self) -> None:
         self._framing_bytes = 0
 
@@ -57,6 +64,10 @@ class Pieces:
         """Return the next piece of the buffer, which must not be empty, or b"" if it must grow. Raises Malformed."""
         if not self.is_in_body:
             return self._head()
+        if self._chunk_bytes_left:
+            piece = self._cut(self._chunk_bytes_left)
+            self._chunk_bytes_left -= len(piece)
+            return piece
         if self._body_bytes_left is None:
             return self._line()
         piece = self._cut(self._body_bytes_left)
@@ -79,13 +90,14 @@ class Pieces:
         return _OTHER_UPGRADE.sub(b"", lines).replace(b"\n", b"\r\n")
 
     def _line(self) -> bytes:
-        """A body with chunks ends at the end of a line, so return at most one."""
+        """Return one whole line of what lies around the chunks, since the body may end with it."""
         room = self._head_bytes_max - self._framing_bytes
-        if not room:
+        end = self.buffer.find(b"\n", 0, room) + 1
+        if not end and len(self.buffer) >= room:
             raise Malformed("a chunk's header or the trailers are too long")
-        piece = self._cut(self.buffer.find(b"\n", 0, room) + 1 or room)
-        self._framing_bytes += len(piece)
-        return piece
+        self._last_line = self._cut(end)
+        self._framing_bytes += end
+        return self._last_line
 
     def _cut(self, size: int) -> bytes:
         piece = bytes(memoryview(self.buffer)[:size])
