@@ -9,6 +9,8 @@ import subprocess
 import time
 from pathlib import Path
 
+from raft.storage.dump import read_log
+from raft.storage.record import HEAD
 from tests.jepsen.disk import Disk
 from tests.jepsen.faults.base import Fault, Repeated, push
 from tests.support.cluster import Member
@@ -25,7 +27,7 @@ LAST_WORDS = (
 )
 REFUSED = "must not rejoin"  # what a member logs about a corrupt log
 BATCHES_MIN, BATCH_BYTES = 4, 32 << 10  # the number and size of the log batches that are written before a bit flips
-LAST_BATCH_BYTES = 80 << 10  # the largest size of a log's last batch: another fault's `push` plus client writes
+LAST_BATCH_BYTES = 80 << 10  # the usual limit of a log's last batch: another fault's `push` plus client writes
 CATCH_UP_SECONDS = 5.0
 UNSYNCED_SECONDS = 0.5  # how long a member is held between a write and its sync
 
@@ -259,7 +261,7 @@ class BitFlip(Fault):
         """Flip a bit before the last batch, because corruption in the last batch would look like a torn write."""
         path = _fullest_segment(member)
         content = path.read_bytes()
-        safe = _used(path) - LAST_BATCH_BYTES
+        safe = min(_used(path) - LAST_BATCH_BYTES, _last_batch(path))
         if safe <= 0:
             return "nothing"  # the log is too short, because another fault keeps the member from catching up
         at = self.rng.randrange(safe)
@@ -297,6 +299,12 @@ class BitFlip(Fault):
 
 def _fullest_segment(member: Member) -> Path:
     return max((member.data_dir / "log").glob("*.log"), key=_used)
+
+
+def _last_batch(path: Path) -> int:
+    """Return the offset of a segment's last batch. That of a member which has just caught up can have any size."""
+    last = max((record.offset for record in read_log(path.parent).records() if record.path == path), default=0)
+    return HEAD.unpack_from(path.read_bytes(), last)[3] if last else 0
 
 
 def _used(path: Path) -> int:
