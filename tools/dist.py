@@ -130,7 +130,7 @@ def run_cibuildwheel_test(sdist: Path, programs: Path) -> None:
         for name in settings["test-sources"]:
             source = packed.extractfile(f"{sdist.name.removesuffix('.tar.gz')}/{name}")
             assert source is not None, f"{name} is not a file"
-            (folder / name).parent.mkdir(exist_ok=True)
+            (folder / name).parent.mkdir(parents=True, exist_ok=True)
             (folder / name).write_bytes(source.read())
     shell(settings["test-command"], programs)
 
