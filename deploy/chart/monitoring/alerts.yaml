@@ -110,7 +110,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} of {{ $labels.job }} lacks {{ $value }} log entries that another member had applied a minute ago"
           action: "Compare its disk and CPU load with the other members'. Treat it as down until it has caught up."
-          runbook: docs/operations/troubleshooting.md#a-member-lags-or-is-stuck
+          runbook: docs/operations/troubleshooting.md#a-member-is-slow-or-stalled
 
       - alert: KvstoreQuotaNear
         expr: |
@@ -243,7 +243,7 @@ groups:
         annotations:
           summary: "The prefix {{ $labels.prefix }} of {{ $labels.job }} has used {{ $value | humanizePercentage }} of its quota of {{ $labels.resource }}; at the limit, writes that add to it are refused"
           action: "Delete keys or tasks under the prefix, drain its backlog, or raise the limit with `kvctl quota set`."
-          runbook: docs/operations/quotas.md#when-an-alert-fires
+          runbook: docs/operations/quotas.md#prefixes
 
       - alert: KvstoreOverloaded
         expr: kvstore_overloaded{job=~"kvstore.*"} == 1
@@ -261,7 +261,7 @@ groups:
         annotations:
           summary: "{{ $labels.job }} refuses {{ $value | humanize }} requests a second of the user '{{ $labels.user }}', which exceeds its rate"
           action: "Find the client's address in the members' logs under `a client exceeds its request rate`. Fix the client, or raise the limit with `kvctl quota set`."
-          runbook: docs/operations/quotas.md#when-an-alert-fires
+          runbook: docs/operations/quotas.md#requests-a-second
 
       - alert: KvstoreLogShippingLags
         expr: >-
