@@ -17,7 +17,6 @@ from pathlib import Path
 
 import grpc
 
-from kvstore.operations.gateway.json.routes import ROUTES
 from kvstore.settings.compatible import GATES
 from kvstore.settings.file import read_file
 from kvstore.settings.flags import SETTINGS
@@ -46,15 +45,8 @@ kvstore. [Differential testing](../../tests/compat/README.md#differential-tests)
 responses, and [Compatibility suites](../../tests/compat/README.md) has the results of etcd's own tests and of
 Kubernetes.
 
-| status | meaning |
-|---|---|
-| same | kvstore has it, with the same meaning. |
-| differs | kvstore has it, with the difference that the table describes. |
-| no effect | kvstore accepts the setting and ignores it. |
-| refused | A member does not start with this setting. |
-| absent | kvstore does not have it. |
-
-*3.6-* marks a name that etcd added in 3.6, and *-3.6* marks a name that etcd had up to 3.6.
+A setting with *no effect* is accepted and ignored, and with a *refused* one a member does not start. *3.6-* marks a
+name that etcd added in 3.6, and *-3.6* marks a name that etcd had up to 3.6.
 """
 STATUSES = ("same", "differs", "no effect", "refused", "absent")
 
@@ -78,16 +70,13 @@ def names(kind: str) -> list[Name]:
 
 def rpcs(target: str) -> Iterator[Row]:
     """Call each of etcd's RPCs with an empty message, and yield its row. UNIMPLEMENTED means that the RPC is absent."""
-    paths = {route.method: path for path, route in sorted(ROUTES.items(), key=lambda item: len(item[0]), reverse=True)}
     with grpc.insecure_channel(target) as channel:
         # Unary and streaming calls look the same on the wire, so unary_stream suits every RPC. The calls start together
         # because some never return.
         calls = [(one, channel.unary_stream(f"/{one.name}")(b"", timeout=CALL_SECONDS)) for one in names("rpc")]
         for one, call in calls:
             status = "absent" if _is_absent(call) else "differs" if one.name in DIFFERENT_RPCS else "same"
-            path = paths.get(f"/{one.name}")
-            words = (DIFFERENT_RPCS.get(one.name), path and f"`{path}`")
-            yield Row(one.name, status, "; ".join(filter(None, words)), one.releases)
+            yield Row(one.name, status, DIFFERENT_RPCS.get(one.name, ""), one.releases)
 
 
 def _is_absent(call: grpc.Call) -> bool:

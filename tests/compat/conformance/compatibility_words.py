@@ -4,14 +4,10 @@ Things that kvstore has are listed by their full name. Missing things are matche
 """
 
 INTRODUCTIONS = {
-    "RPCs": (
-        "Each RPC is listed with its path in the JSON gateway, if it has one. Gateway errors have the fields of "
-        "both etcd 3.5 and 3.6."
-    ),
+    "RPCs": "The [HTTP API](http-api.md#routes) lists their paths in the JSON gateway.",
     "Settings": (
-        "These are the flags and feature gates. A setting can also be an environment variable (`ETCD_*`) or a key of "
-        "the YAML file. A member refuses to start if a value is out of range, even where etcd would continue, or "
-        "if a CA file, certificate authentication or automatic TLS is set without an https:// URL."
+        "These are the flags and feature gates. A member refuses to start if a value is out of range, even where etcd "
+        "would continue, or if a CA file, certificate authentication or automatic TLS is set without an https:// URL."
     ),
     "HTTP endpoints": "Each endpoint is probed with GET.",
     "Metrics": "Metrics have etcd's labels and buckets.",
