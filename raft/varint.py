@@ -13,14 +13,8 @@ def varint(n: int) -> bytes:
     """Encode a number that is not negative."""
     if n < _SHORT_END:
         return SHORT_VARINTS[n]
-    if n < 1 << 28:
-        return _LOW[n & 0x3FFF] + SHORT_VARINTS[n >> 14]
-    out = bytearray()
-    while n >= 128:
-        out.append(n & 127 | 128)
-        n >>= 7
-    out.append(n)
-    return bytes(out)
+    high = n >> 14
+    return _LOW[n & 0x3FFF] + (SHORT_VARINTS[high] if high < _SHORT_END else varint(high))
 
 
 def varint_at(data: bytes, at: int) -> tuple[int, int]:

@@ -10,7 +10,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from time import perf_counter
-from typing import Final, ParamSpec, TypeVar, final
+from typing import ClassVar, Final, ParamSpec, TypeVar, final
 
 Arguments = ParamSpec("Arguments")
 Result = TypeVar("Result")
@@ -19,6 +19,7 @@ Result = TypeVar("Result")
 @final
 class Histogram:
     __slots__ = ("bounds", "counts", "on_observed", "total")
+    now: ClassVar[Callable[[], float]] = perf_counter  # the histograms' clock
 
     def __init__(self, first: float, buckets: int, bounds: Sequence[float] = ()) -> None:
         """Use `bounds` if given. Otherwise, start at `first` and double each time. An overflow bucket is added."""
@@ -26,10 +27,6 @@ class Histogram:
         self.counts = [0] * (len(self.bounds) + 1)
         self.total = 0.0  # the sum of all observed durations, in seconds
         self.on_observed: Callable[[float], None] | None = None  # called with each duration in seconds, for tracing
-
-    @staticmethod
-    def now() -> float:
-        return perf_counter()
 
     def observe(self, seconds: float, count: int = 1) -> None:
         """Record `count` operations that each took `seconds`."""

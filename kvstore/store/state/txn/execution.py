@@ -51,7 +51,7 @@ def put_key(group: WriteGroup, request: AnyPut) -> bytes | None:
     value = request.value
     lease = request.lease
     if request.ignore_value or request.ignore_lease:
-        assert prev is not None, "refuse_put lets ignore_* pass only on a live key"
+        assert prev is not None, "check_against_state lets ignore_* pass only on a live key"
         before = KeyValue.FromString(prev)
         if request.ignore_value:
             value = before.value

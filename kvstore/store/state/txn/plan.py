@@ -37,13 +37,15 @@ async def plan_path(reader: Reader, request: AnyTxn, cost: EntryCost | None) -> 
         return path
 
     for op in path.ops:
-        if op.HasField("request_put"):
-            charge_put(reader, op.request_put, cost)
-        elif key := single_key(op):  # an increment, or an operation that sets or reads a TTL
+        put = op.request_put  # empty for any other operation
+        if put.ignore_value or put.ignore_lease:
+            charge_put(reader, put, cost)
+        elif isinstance(op, KeysOp) and (key := single_key(op)):  # an increment, or an operation on a TTL
             stored = reader.get_latest(key) or b""
             cost.compares.charge(keys=0, size=len(stored))  # no range is scanned, so only the bytes count
-        if time_slice.spent():
-            await time_slice.pause()
+        else:
+            continue
+        await time_slice.pause_if_spent()
     return path
 
 
@@ -73,40 +75,25 @@ async def check_writes(
 def check_against_state(reader: Reader, ops: list[AnyOp]) -> None:
     """Raise KvError for the first operation that needs a missing lease, key or revision (etcd checkTxn)."""
     deleted_from: bytes | None = None  # the txn has so far deleted all keys from this one on
+    known_lease = 0  # the puts of a txn mostly share their lease
     for op in ops:
-        refused = None
         if op.HasField("request_put"):
             put = op.request_put
-            refused = refuse_put(reader, put)
-            if refused is None and deleted_from is not None:
-                refused = _refuse_after_delete(put, deleted_from)
+            if put.lease and put.lease != known_lease:  # as in etcd, the lease is checked before the key
+                if not reader.has_lease(put.lease):
+                    raise errors.LEASE_NOT_FOUND.fresh()
+                known_lease = put.lease
+            if put.ignore_value or put.ignore_lease:
+                is_deleted = deleted_from is not None and put.key >= deleted_from  # etcd lacks this check, and crashes
+                if is_deleted or reader.get_unexpired(put.key) is None:
+                    raise errors.KEY_NOT_FOUND.fresh()
         elif op.HasField("request_delete_range"):
             delete = op.request_delete_range
             # A put after any other delete of its key has already been refused as a duplicate key.
             if delete.range_end == _OPEN_END:
                 deleted_from = delete.key if deleted_from is None else min(deleted_from, delete.key)
-        elif op.HasField("request_range"):
-            refused = refuse_revision(reader, op.request_range.revision)
-        if refused is not None:
+        elif op.HasField("request_range") and (refused := refuse_revision(reader, op.request_range.revision)):
             raise refused.fresh()
-
-
-def _refuse_after_delete(put: AnyPut, deleted_from: bytes) -> KvError | None:
-    """Refuse a put that needs a key which an open-ended delete has removed. etcd lacks this check, and crashes."""
-    needs_key = put.ignore_value or put.ignore_lease
-    if needs_key and put.key >= deleted_from:
-        return errors.KEY_NOT_FOUND
-    return None
-
-
-def refuse_put(reader: Reader, request: AnyPut) -> KvError | None:
-    """Return why the state does not allow a put, or None. As in etcd, the lease is checked before the key."""
-    if request.lease and not reader.has_lease(request.lease):
-        return errors.LEASE_NOT_FOUND
-    needs_key = request.ignore_value or request.ignore_lease
-    if needs_key and reader.get_unexpired(request.key) is None:
-        return errors.KEY_NOT_FOUND
-    return None
 
 
 def refuse_revision(reader: Reader, revision: int) -> KvError | None:
