@@ -201,6 +201,8 @@ class _Revocation:
                 self._kvs.append(kv)
                 self._size += len(kv)
                 group.deletes += 1  # for /metrics, where a range delete counts once, but a revoke once per key
+            else:
+                group.leases.schedule_sweep_of_bindings(self._lease)
 
             # Count the whole write group, since revoking many small leases is as much work as revoking a big one.
             total_bytes = group.latest.deleted_bytes + self._size
@@ -223,7 +225,7 @@ class _Revocation:
             group.leases.finish_big_revoke(self._lease, revoked_at)  # removes the lease itself
         else:
             await _delete_each(group, self._keys, self._kvs, self._budget)
-            group.leases.finish_small_revoke(self._lease)
+            group.leases.remove(self._lease)
 
     async def _flush_buffer(self) -> None:
         self._group.latest.mark_stale(self._keys)  # prepares them for `finish_big_revoke`

@@ -117,7 +117,6 @@ class LeaseOverlay:
         self._store = store
         self._changed_leases: dict[int, LeaseRow | None] = {}  # the changed leases; None if the lease was revoked
         self._bindings: dict[int, dict[bytes, bool]] = {}  # lease -> key -> True to bind the key, False to unbind it
-        self._small_revokes: set[int] = set()  # leases whose bindings are all to be deleted
         self._with_stale_bindings: set[int] = set()  # leases with stale index rows for LeaseSweeper to remove
         self._big_revokes: StaleLeases = {}  # lease -> the revision of its revoke
         self.changes: list[LeaseChange] = []
@@ -145,30 +144,30 @@ class LeaseOverlay:
         self._bindings.setdefault(lease, {})[key] = False
 
     def schedule_sweep_of_bindings(self, lease: int) -> None:
-        """Note that a big delete has removed keys of this lease without unbinding them."""
+        """Note that the lease has bindings without a key, as a big delete leaves them."""
         self._with_stale_bindings.add(lease)
 
     def keys(self, lease: int, start: bytes = b"") -> Iterator[bytes]:
         """Keys from `start` on that may be bound to the lease at this moment, in key order."""
         changed = self._bindings.get(lease, {})
         added = sorted(key for key, bound in changed.items() if bound and key >= start)
-        if lease in self._small_revokes or lease in self._big_revokes:
+        if lease in self._big_revokes:
             return iter(added)  # this group has revoked the lease, so its stored bindings are void
         low, high = binding_rows(lease)
         stored = (key for key in _stored_keys(self._store.scan(low + start, high)) if key not in changed)
         return merge(stored, added)
 
-    def finish_small_revoke(self, lease: int) -> None:
-        """Remove a lease whose keys have been deleted one by one."""
+    def remove(self, lease: int) -> None:
+        """Remove a lease. A small revoke has unbound its keys one by one.
+
+        A range tombstone would be shorter, but after each new one, RocksDB's next read sorts all those of the memtable.
+        """
         self._changed_leases[lease] = None
         self.changes.append(LeaseChange(lease, row=None, granted=False))
-        self._small_revokes.add(lease)
-        self._bindings.pop(lease, None)  # `write` deletes all of them as one range
 
     def finish_big_revoke(self, lease: int, revision: int) -> None:
         """Remove a lease whose keys count as deleted at `revision`, and leave their rows to LeaseSweeper."""
-        self._changed_leases[lease] = None
-        self.changes.append(LeaseChange(lease, row=None, granted=False))
+        self.remove(lease)
         self._big_revokes[lease] = revision  # the bindings stay, since the sweeper finds the keys through them
 
     def write(self, batch: WriteBatch) -> None:
@@ -182,8 +181,6 @@ class LeaseOverlay:
             else:
                 batch.put(schema.lease_row(lease), row.encode())
 
-        for lease in self._small_revokes:
-            batch.delete_range(*binding_rows(lease))
         for lease, keys in self._bindings.items():
             for key, bound in keys.items():
                 if bound:
@@ -196,19 +193,14 @@ class LeaseOverlay:
 
     @property
     def _has_changes(self) -> bool:
-        return bool(
-            self._changed_leases
-            or self._bindings
-            or self._small_revokes
-            or self._with_stale_bindings
-            or self._big_revokes
-        )
+        return bool(self._changed_leases or self._bindings or self._with_stale_bindings or self._big_revokes)
 
     def _stale_leases(self) -> StaleLeases:
         """Return the leases that this group leaves to LeaseSweeper, each with the revision of its revoke or 0."""
-        leases = sorted(self._with_stale_bindings - self._small_revokes)  # a small revoke leaves no bindings
         # Keep the revision of an earlier big revoke, whose rows must stay hidden.
-        stale_leases = {lease: self._store.ended.get(lease, _NOT_REVOKED) for lease in leases}
+        stale_leases = {
+            lease: self._store.ended.get(lease, _NOT_REVOKED) for lease in sorted(self._with_stale_bindings)
+        }
         return stale_leases | self._big_revokes
 
     def committed(self) -> None:

@@ -391,3 +391,30 @@ async def test_members_agree_on_leases(tmp_path: Path, monkeypatch: pytest.Monke
         hashes.add(state_hash(member.store))
         member.close()
     assert len(hashes) == 1
+
+
+async def test_a_revoke_writes_no_range_tombstone(state: State) -> None:
+    """Each one makes RocksDB's next read sort all earlier ones, so every lock would be slower than the one before."""
+    for lease in (1, 2, 3):
+        await grant(state, lease)
+        await put(state, lease, *[b"lock/%d" % number for number in range(lease - 1)])
+        await state.apply(pb.LeaseRevokeRequest(ID=lease))
+    await state.store.engine.flush()
+    assert "# range deletions=0;" in state.store.engine._db.property_value("rocksdb.aggregated-table-properties")
+    assert state.store.scan(schema.LEASED, schema.after(schema.LEASED)).first() is None
+    assert not state.store.ended
+
+
+async def test_a_revoke_leaves_bindings_without_keys_to_the_sweeper(state: State) -> None:
+    await grant(state, 1)
+    await put(state, 1, b"bound")
+    batch = state.store.engine.batch()
+    batch.put(schema.leased_row(1, b"gone"), b"")
+    state.store.write(batch)
+
+    await state.apply(
+        pb.LeaseRevokeRequest(ID=1), pb.LeaseGrantRequest(ID=1, TTL=60), pb.PutRequest(key=b"new", lease=1)
+    )
+    await LeaseSweeper(state.store).run()
+    assert state.store.scan(schema.LEASED, schema.after(schema.LEASED)).keys(9) == [schema.leased_row(1, b"new")]
+    assert await keys(state, 1) == [b"new"]
