@@ -179,8 +179,8 @@ class CallAdmission:
 
 def _start_measuring(durations: Histogram) -> Callable[[KvError | None], None]:
     """Return a callback that records how much time has passed since now."""
-    began = durations.now()
-    return lambda _: durations.observe(durations.now() - began)
+    began = Histogram.now()
+    return lambda _: durations.observe(Histogram.now() - began)
 
 
 def handle(calls: list[Call], handler: CallHandler) -> None:
