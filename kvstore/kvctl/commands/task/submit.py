@@ -67,7 +67,7 @@ async def task_submit(
     keep: Annotated[
         str,
         typer.Option(
-            help="How long to retain the task and its result after it finishes.", show_default="24h; dead letters: 168h"
+            help="How long to retain the task and its result after it finishes.", show_default="24h; dead letters stay"
         ),
     ] = "",
     id_: Annotated[
