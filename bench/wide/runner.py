@@ -42,9 +42,7 @@ async def run(systems: Sequence[System], rows: Sequence[Row], plan: Plan, keep: 
         stages[STAGES.index(row.stage), row.size if row.is_whole else plan.keys].append(row)
     for (stage, keys), staged in sorted(stages.items()):
         needed = [system for system in systems if any(row.has_peer or not system.is_etcd for row in staged)]
-        async with AsyncExitStack() as clusters:
-            has_users = STAGES[stage] == "users"
-            sides = [await clusters.enter_async_context(filled(one, keys, has_users=has_users)) for one in needed]
+        async with filled(needed, keys, has_users=STAGES[stage] == "users") as sides:
             for row in staged:
                 figures = await measure(row, [side for side in sides if row.has_peer or not side.system.is_etcd], plan)
                 keep({"row": asdict(row), "systems": figures})

@@ -4,7 +4,7 @@ import asyncio
 import os
 import sys
 from collections.abc import AsyncIterator, Sequence
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final, Self
@@ -14,6 +14,7 @@ from bench.builds import BUILDS, CHECKOUT, ROOT, builds_of, checkout_of, update_
 from bench.measure import Effort, Scene
 from bench.messages import TXN
 from bench.wide import data
+from kvstore.operations.consistency.periodic_check import POLL_SECONDS, START_SECONDS
 from kvstore.pb import rpc_pb2 as pb
 from tests.compat.suites import modules
 
@@ -83,12 +84,18 @@ class Side:
 
 
 @asynccontextmanager
-async def filled(system: System, keys: int, *, has_users: bool) -> AsyncIterator[Side]:
-    async with clusters.cluster(tls=has_users, **system.member_options) as (members, leader):
-        side = Side(system, Scene(members, leader, Effort()), keys)
-        side.past = await side.write(data.PREFIX, range(keys), "a")
-        await side.write(data.PREFIX, range(0, keys, 10), "b")
-        if has_users:
-            await members.enable_auth([(b"/", b"0"), (b"connected", b"")])
-        side.scene.leader = await members.settled()
-        yield side
+async def filled(systems: Sequence[System], keys: int, *, has_users: bool) -> AsyncIterator[list[Side]]:
+    async with AsyncExitStack() as running:
+        sides = []
+        for system in systems:
+            started = await running.enter_async_context(clusters.cluster(tls=has_users, **system.member_options))
+            sides.append(Side(system, Scene(*started, Effort()), keys))
+        # Members compare their data once after a start. In a full store, that would slow the first rows.
+        await asyncio.sleep(START_SECONDS + 2 * POLL_SECONDS)
+        for side in sides:
+            side.past = await side.write(data.PREFIX, range(keys), "a")
+            await side.write(data.PREFIX, range(0, keys, 10), "b")
+            if has_users:
+                await side.scene.members.enable_auth([(b"/", b"0"), (b"connected", b"")])
+            side.scene.leader = await side.scene.members.settled()
+        yield sides
