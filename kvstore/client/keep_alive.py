@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 import math
-from types import TracebackType
 from typing import Final, Self
 
 from kvstore.client import types
@@ -49,7 +48,6 @@ class KeepAlive:
         self._valid_until = math.inf  # the `lease_time` before which the lease cannot expire
         # With this `lease_time`, at which its grant was sent, and with `ttl`, a new lease is entered without a renewal.
         self._granted_at = -math.inf
-        self._is_renewal_pending = False
         self._changed = asyncio.Event()  # set by a renewal, by the loss of the lease, and by `close`
         self._lost = asyncio.Event()
         self._error: ClientError | None = None
@@ -80,9 +78,7 @@ class KeepAlive:
             raise self._error
         return self
 
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None:
+    async def __aexit__(self, *_: object) -> None:
         self.close()
 
     @property
@@ -158,7 +154,6 @@ class KeepAlive:
     # ---- called by LeaseHub ----
 
     def send_renewal(self) -> None:
-        self._is_renewal_pending = True
         self._hub.send(self.lease)
 
     def on_response(self, message: rpc_pb2.LeaseKeepAliveResponse, sent_at: float) -> None:
@@ -170,7 +165,6 @@ class KeepAlive:
             self._check_expiry()
             return
 
-        self._is_renewal_pending = False
         self.ttl = ttl
         self._trust_from(sent_at, renew_after=ttl / RENEWALS_PER_TTL)
         self.last = types.LeaseKept.of(message)
@@ -183,10 +177,6 @@ class KeepAlive:
         if isinstance(error, NotFound):
             self._valid_until = -math.inf
         self.close()
-
-    @property
-    def is_renewal_pending(self) -> bool:
-        return self._is_renewal_pending
 
     @property
     def response_timeout(self) -> float:

@@ -15,7 +15,7 @@ import asyncio
 from collections.abc import AsyncIterator, Sequence
 from functools import partial
 from types import TracebackType
-from typing import Final, Self, Unpack, final
+from typing import Self, Unpack, final
 
 from kvstore.client import txn
 from kvstore.client.calls import Calls
@@ -39,11 +39,8 @@ from kvstore.client.topics.spans import ConsumerSpans
 from kvstore.client.types import Bytes, Change, Message, key_range
 from kvstore.common.queues.offsets import END_OF_REVISION
 from kvstore.common.queues.topics import pattern_prefix
-from kvstore.common.reserved import SUBSCRIPTION_KEYS
 from kvstore.pb.rpc_pb2 import Compare
 from kvstore.pb.tasks_pb2 import Task
-
-PREFIX: Final = SUBSCRIPTION_KEYS.decode()
 
 
 @final

@@ -15,7 +15,6 @@ progress requests, as older versions of etcd respond to them ahead of events tha
 import asyncio
 from collections import deque
 from collections.abc import AsyncIterator
-from types import TracebackType
 from typing import Final, Literal, Self, TypedDict
 
 from kvstore.client.calls.statuses import name_denied_keys
@@ -121,9 +120,7 @@ class Watch:
             raise
         return self
 
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None:
+    async def __aexit__(self, *_: object) -> None:
         self.close()
 
     @property

@@ -33,8 +33,6 @@ P = ParamSpec("P")
 R = TypeVar("R")
 H = TypeVar("H", bound=Hook)
 
-GROUP_TASKS: Final = PART_TASKS  # the maximum number of a group's tasks in one request
-
 
 class ClientOptions(TypedDict, total=False):
     """The options that `App` passes to `Client`."""
@@ -278,7 +276,7 @@ class App:
         check_registered(function)
         final_task = function.task(*args, **kwargs)
         members = enroll(tasks, final_task)  # gives the tasks their ids, and links them to the final task
-        id_, duplicate = await self.client.tasks._submit_group(members, final_task, GROUP_TASKS, timeout=None)
+        id_, duplicate = await self.client.tasks._submit_group(members, final_task, PART_TASKS, timeout=None)
         handle = self._handle_for_submitted(id_, final_task, function)
         handle.duplicate = duplicate
         return handle

@@ -6,10 +6,11 @@ from collections.abc import Callable
 from math import inf
 from typing import Any, Final, Generic, Literal, TypeVar, cast, final
 
-from kvstore.client import Client, txn
+from kvstore.client import txn
 from kvstore.client.durations import Duration, duration_ms
 from kvstore.client.errors import ClientError, NotFound
 from kvstore.client.logs import Logger, warn
+from kvstore.client.task_states import FINISHED
 from kvstore.client.tasks import Deleted, JournalEntry, TaskInfo
 from kvstore.common import codec, timeouts
 from kvstore.tasks.connections import AppInterface, is_outage
@@ -21,25 +22,20 @@ log = Logger(__name__)
 
 POLL_SECONDS: Final = 30.0  # the timeout of each request for a result
 RETRY_SECONDS: Final = 0.5
-_FINISHED_STATES: Final = ("done", "failed", "cancelled")
 
 
 @final
 class Handle(Generic[R]):
     """A reference to a submitted task. A handle that an `App` returned works on any event loop."""
 
-    def __init__(self, client: Client | AppInterface, id_: str, decode: Callable[[bytes], Any] | None = None) -> None:
-        self._client_or_app = client
+    def __init__(self, app: AppInterface, id_: str, decode: Callable[[bytes], Any] | None = None) -> None:
+        self._app = app
         self._decode = decode
         # The `exact` option of the client's calls. `App.submit` sets it to True, since its id comes from the cluster.
         # None is for an id from the program, which the cluster may also look for in the user's other queues.
         self._is_exact: Literal[True] | None = None
         self.id = id_
         self.duplicate = False  # True if nothing was submitted because the id or unique key was already taken
-
-    @property
-    def _client(self) -> Client:
-        return self._client_or_app if isinstance(self._client_or_app, Client) else self._client_or_app.client
 
     async def result(self, timeout: Duration | None = None) -> R:
         """Wait up to `timeout` seconds for the task to finish, and return its result. It keeps waiting in an outage.
@@ -72,12 +68,12 @@ class Handle(Generic[R]):
     async def _check_once(self) -> TaskInfo:
         """Return the finished task. Raise TimeoutError if it is unfinished, or if the cluster is unreachable."""
         try:
-            info = await self._client.tasks.get(self.id, wait=False, exact=self._is_exact, timeout=None)
+            info = await self._app.client.tasks.get(self.id, wait=False, exact=self._is_exact, timeout=None)
         except ClientError as error:
             if is_outage(error):
                 raise TimeoutError from None
             raise
-        if info.state not in _FINISHED_STATES:
+        if info.state not in FINISHED:
             raise TimeoutError
         return info
 
@@ -86,7 +82,7 @@ class Handle(Generic[R]):
         is_reachable = True
         while True:
             try:
-                info = await self._client.tasks.get(self.id, wait=True, exact=self._is_exact, timeout=POLL_SECONDS)
+                info = await self._app.client.tasks.get(self.id, wait=True, exact=self._is_exact, timeout=POLL_SECONDS)
             except ClientError as error:
                 if not is_outage(error):
                     raise
@@ -96,20 +92,18 @@ class Handle(Generic[R]):
                 await asyncio.sleep(RETRY_SECONDS)
                 continue
 
-            if info.state in _FINISHED_STATES:
+            if info.state in FINISHED:
                 return info
             is_reachable = True
 
     def _decoded(self, info: TaskInfo) -> Any:
         if self._decode is not None:
             return self._decode(info.result)
-        if isinstance(self._client_or_app, Client):
-            return json.loads(info.result or b"null")
-        return self._client_or_app.decode_result(info.name, info.result)
+        return self._app.decode_result(info.name, info.result)
 
     async def info(self) -> TaskInfo:
         """Return the task's current state."""
-        return await self._client.tasks.get(self.id, exact=self._is_exact)
+        return await self._app.client.tasks.get(self.id, exact=self._is_exact)
 
     async def cancel(self, *, force: bool = False) -> str:
         """Cancel the task and return its state, which stays "running" until its worker has stopped it.
@@ -123,7 +117,7 @@ class Handle(Generic[R]):
         have not begun, signals are kept for the new run, and a further cancellation drops it. A new task
         waits in the same way for a cancelled task that still holds its key.
         """
-        return await self._client.tasks.cancel(self.id, force=force, exact=self._is_exact)
+        return await self._app.client.tasks.cancel(self.id, force=force, exact=self._is_exact)
 
     async def retry(self, *, from_step: str | int | None = None, confirmed: bool = False) -> None:
         """Requeue the task if it is dead-lettered or cancelled. A workflow run resumes from its failed step.
@@ -137,7 +131,7 @@ class Handle(Generic[R]):
         In a rerun, waits receive the same signals again. If several steps have the name in `from_step`, give the number
         of the journal entry, from `kvctl task show ID`.
         """
-        await self._client.tasks.retry(self.id, from_step=from_step, confirmed=confirmed, exact=self._is_exact)
+        await self._app.client.tasks.retry(self.id, from_step=from_step, confirmed=confirmed, exact=self._is_exact)
 
     async def status(self, kind: Any = Any) -> Any:
         """Return what a workflow run has last passed to `set_status`, as the type `kind`, or None."""
@@ -155,7 +149,7 @@ class Handle(Generic[R]):
         operation = txn.signal(self.id, name, value, kind=kind)
         if self._is_exact:
             operation.is_exact = True
-        await self._client.txn(then=[operation], idempotency_key=idempotency_key)
+        await self._app.client.txn(then=[operation], idempotency_key=idempotency_key)
 
     async def journal(self) -> list[JournalEntry]:
         """Return the steps, waits, signals and children of a workflow run, in order.
@@ -209,15 +203,15 @@ class Handle(Generic[R]):
         `Attempt` counts the attempts since the run was last suspended. A run that a nearly full store holds back shows
         that as its progress.
         """
-        return await self._client.tasks.journal(self.id)
+        return await self._app.client.tasks.journal(self.id)
 
     async def dismiss(self) -> None:
         """Delete the task, which must be dead-lettered or cancelled. See `TaskCalls.dismiss`."""
-        await self._client.tasks.dismiss(self.id, exact=self._is_exact)
+        await self._app.client.tasks.dismiss(self.id, exact=self._is_exact)
 
     async def delete(self) -> Deleted:
         """Delete the task, which must have finished, and its descendants. See `TaskCalls.delete`."""
-        return await self._client.tasks.delete(self.id, exact=self._is_exact is True)
+        return await self._app.client.tasks.delete(self.id, exact=self._is_exact is True)
 
 
 def _timeout_seconds(timeout: Duration | None) -> float | None:

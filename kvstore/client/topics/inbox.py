@@ -30,7 +30,6 @@ from kvstore.client.topics.failures import error_text
 from kvstore.client.topics.gaps import PendingGap
 from kvstore.client.topics.options import OnGap
 from kvstore.client.topics.receiver import BufferedGap, Receiver
-from kvstore.client.topics.session import SubscriptionSession
 from kvstore.client.topics.throttling import T
 from kvstore.client.types import Message
 from kvstore.common.queues.task_rules import runs_at_most_once
@@ -246,16 +245,6 @@ class Inbox:
             return await call
         finally:
             timer.cancel()
-
-    # For tests
-
-    @property
-    def _session(self) -> SubscriptionSession:
-        return self.receiver.session
-
-    @property
-    def _has_connected(self) -> bool:
-        return self.receiver.has_connected
 
 
 def _may_share_batch(attempt: TaskAttempt) -> bool:

@@ -24,10 +24,7 @@ async def submit(client: Client, tasks: list[Task], *, is_under_way: bool) -> No
     for task in tasks:
         task.id = _take_unconfirmed_id(task) or task.id or new_id()
     try:
-        if is_under_way:
-            await client.tasks.submit(tasks, is_under_way=True)
-        else:
-            await client.tasks.submit(tasks)
+        await client.tasks.submit(tasks, is_under_way=is_under_way)
     except ClientError:
         for task in tasks:
             _unconfirmed[_digest(task)] = task.id

@@ -136,7 +136,6 @@ class Worker:
         self._heartbeats = Heartbeats(self._jobs, self._runner, self._keeper, self._registration, HEARTBEAT_SECONDS)
         executor = Executor(app, self._jobs, self._runner, Reporter(task_log), self._metrics)
         self._dispatcher = Dispatcher(app, self._jobs, executor, self._heartbeats, self._stopping)
-        self._dispatch = self._dispatcher.dispatch
 
     def _new_metrics(self, address: str) -> "Metrics":
         from kvstore.tasks.worker.metrics import Metrics  # most workers do not need its HTTP server
@@ -239,7 +238,7 @@ class Worker:
 
     async def _read_assignments(self, session: Session, stream: WorkStream) -> None:
         async for message in stream:
-            self._dispatch(session, stream, message)
+            self._dispatcher.dispatch(session, stream, message)
 
     async def _drain_when_stopped(self, stream: WorkStream) -> None:
         if self._until_empty:

@@ -68,7 +68,7 @@ async def test_consumer_that_awaits_a_renewal_goes_on_when_its_stream_reports_th
     await client.publish("orders", "a dog")
     async with client.consume("mail", topic="orders", ttl=600) as messages:
         await anext(aiter(messages))
-        session = messages._inbox._session
+        session = messages._inbox.receiver.session
         monkeypatch.setattr(session, "_may_have_expired", lambda: True)
         session.needs_pause = True
         async with asyncio.timeout(60):

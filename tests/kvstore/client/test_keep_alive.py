@@ -67,8 +67,9 @@ async def test_ttl_counts_from_the_request_that_got_the_response(winner, is_lost
     async with hedged_renewal(monkeypatch, seconds_between=TTL / 4) as (lease, members):
         members[winner].streams[0].release()
         await until(lambda: lease.renewals)
+        (stream,) = lease._hub._open_streams
         skip_ahead(0.8 * TTL)
-        await until(lambda: lease.is_renewal_pending or lease.is_lost)
+        await until(lambda: stream.sent_at or lease.is_lost)
         assert lease.is_lost is is_lost
 
 

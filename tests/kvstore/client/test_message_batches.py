@@ -90,7 +90,7 @@ async def test_only_the_poison_message_is_dead_lettered(client, member, fault, r
         elif fault == "failed":
             await messages.failed(batch, "poison")
         elif fault == "die":
-            await client.lease_revoke(messages._inbox._session.lease)
+            await client.lease_revoke(messages._inbox.receiver.session.lease)
         else:
             member.server.clock += 200
             await until(lambda: not any(map(messages.has, batch)), "the run timeout")

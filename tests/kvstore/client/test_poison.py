@@ -19,7 +19,7 @@ client = SyncClient(sys.argv[1])
 with client.consume(sys.argv[2]) as messages:
     for message in messages:
         if message.value == b"2":
-            print(messages._target._inbox._session.lease, flush=True)
+            print(messages._target._inbox.receiver.session.lease, flush=True)
             os._exit(1)
         messages.ack(message)
 """

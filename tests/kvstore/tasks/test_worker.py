@@ -178,7 +178,7 @@ async def test_the_last_task_of_a_group_gets_the_results_in_order(
     member: RunningMember, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("kvstore.tasks.attempt.group_results.RESULTS_MAX", 4)
-    monkeypatch.setattr("kvstore.tasks.app.GROUP_TASKS", 3)
+    monkeypatch.setattr("kvstore.tasks.app.PART_TASKS", 3)
     handle = await app.submit_group([add.task(number, 1) for number in range(10)], total, "in all")
     assert (await handle.info()).state == "blocked"
     async with working():
@@ -218,7 +218,7 @@ async def test_cancellation_does_not_interrupt_a_task_that_is_completing(
     async with working() as worker:
 
         async def cancelled_meanwhile(calls: TaskCalls, id_: str, token: int, *rest: Any, **more: Any) -> Completed:
-            worker._dispatch(None, None, TaskWorkResponse(cancelled=[token]))  # type: ignore[arg-type]
+            worker._dispatcher.dispatch(None, None, TaskWorkResponse(cancelled=[token]))  # type: ignore[arg-type]
             await asyncio.sleep(0)  # a cancellation would take effect here
             return await complete(calls, id_, token, *rest, **more)
 

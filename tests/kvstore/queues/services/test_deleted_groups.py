@@ -33,9 +33,9 @@ async def test_consumer_warns_if_its_group_is_missing_after_a_reconnect(tmp_path
     async with member, Client(member.url) as client, client.consume("mail") as consumer:
         with capture_logs() as logs:
             first = asyncio.ensure_future(anext(aiter(consumer)))
-            await until(lambda: consumer._inbox._has_connected, "the consumer")
+            await until(lambda: consumer._inbox.receiver.has_connected, "the consumer")
             assert not [one for one in logs if "does not exist" in one["event"]]
-            await client.lease_revoke(consumer._inbox._session.lease)
+            await client.lease_revoke(consumer._inbox.receiver.session.lease)
             await until(lambda: any("does not exist" in one["event"] for one in logs), "the warning")
         await client.set_subscription("mail", topic="orders")
         await client.publish("orders", "a cat")
@@ -48,7 +48,7 @@ async def test_reconnect_to_an_existing_group_neither_warns_nor_lists_subscripti
         with capture_logs() as logs, patch.object(type(client.tasks), "subscriptions") as listing:
             first = asyncio.ensure_future(anext(aiter(consumer)))
             await until(lambda: member.server.tasks.ledger.workers, "the consumer")
-            await client.lease_revoke(lease := consumer._inbox._session.lease)
+            await client.lease_revoke(lease := consumer._inbox.receiver.session.lease)
             await until(lambda: member.server.tasks.ledger.workers.keys() - {lease}, "the reconnect")
             await client.publish("orders", "a cat")
             await consumer.done(await first)

@@ -182,7 +182,7 @@ async def test_final_task_of_a_group_fails_with_a_reason_if_it_may_not_read_the_
 async def test_task_group_gets_its_results_although_another_queue_uses_one_of_its_ids(
     users: Users, monkeypatch, taken
 ) -> None:
-    monkeypatch.setattr("kvstore.tasks.app.GROUP_TASKS", 2)
+    monkeypatch.setattr("kvstore.tasks.app.PART_TASKS", 2)
     await users.root.tasks.submit([Task(id=taken, queue="eve", waits_for=1)])
     async with App(users.address, user="root", password="root") as app:
         same = app.task(name="same")(lambda number: number)
