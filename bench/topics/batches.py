@@ -13,7 +13,8 @@ from bench.cpu import cpu_seconds
 from bench.measure import RefusedError, Scene
 from bench.turns import Numbers
 from kvstore.client import Client, Message, txn
-from kvstore.client.consumer import PREFETCH, Consumer
+from kvstore.client.consumer import Consumer
+from kvstore.client.topics.options import PREFETCH
 
 BATCH: Final = 100
 BATCHES_PER_SECOND: Final = 10  # of a turn's length

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
         PastKeys,
     )
     from kvstore.client.history.erasure import EraseResult, Erasure, ErasureProgress, Erasures
-    from kvstore.client.lease import KeepAlive
+    from kvstore.client.keep_alive import KeepAlive
     from kvstore.client.quotas import ClusterLimits, PrefixQuota, Quotas, TopicLimits, UserQuota
     from kvstore.client.recipes.election import Election
     from kvstore.client.recipes.lock import Lock

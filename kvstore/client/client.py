@@ -26,7 +26,7 @@ from kvstore.client.fixed_settings import FixedSettings
 from kvstore.client.history import HistoryCalls
 from kvstore.client.history.erasure import ErasureCalls
 from kvstore.client.kv import DIAL_TIMEOUT_SECONDS, TIMEOUT_SECONDS, KeysAndLeases
-from kvstore.client.lease import LeaseHub
+from kvstore.client.lease_hub import LeaseHub
 from kvstore.client.quotas import QuotaCalls
 from kvstore.client.recipes import RecipeCalls
 from kvstore.client.settings import ConnectionSettings, resolve_settings

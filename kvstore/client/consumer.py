@@ -25,11 +25,11 @@ from kvstore.client.kv import KeysAndLeases
 from kvstore.client.task_ids import new_id
 from kvstore.client.tasks import Completed, TaskCalls
 from kvstore.client.topics.acks import AckBatcher, RecentAcks
-from kvstore.client.topics.dead_letters import DeadLetter, dead_letters
+from kvstore.client.topics.dead_letters import DeadLetter
 from kvstore.client.topics.failures import ALREADY_DONE, FAILED_TOO_LATE, count_and_log_failure, error_text, failure_of
 from kvstore.client.topics.gaps import PendingGap
 from kvstore.client.topics.inbox import Inbox
-from kvstore.client.topics.options import PREFETCH, OnGap, SubscriptionOptions, check_on_gap, subscription_request
+from kvstore.client.topics.options import OnGap, check_on_gap
 from kvstore.client.topics.spans import ConsumerSpans
 from kvstore.client.topics.throttling import retry_rate_limited
 from kvstore.client.types import Message
@@ -38,14 +38,7 @@ from kvstore.pb import tasks_pb2 as pb
 from kvstore.pb.rpc_pb2 import Compare
 from kvstore.pb.tasks_pb2 import Task
 
-__all__ = [
-    "PREFETCH",
-    "Consumer",
-    "DeadLetter",
-    "SubscriptionOptions",
-    "dead_letters",
-    "subscription_request",
-]
+__all__ = ["Consumer", "DeadLetter"]
 
 REMEMBERED_SECONDS: Final = 60.0  # how long the cluster recognizes a repeated `done`
 RETRY_SECONDS: Final = 0.2

@@ -16,8 +16,6 @@ from kvstore.client.types import Header
 from kvstore.errors import LEASE_NOT_FOUND
 from kvstore.pb import rpc_pb2
 
-__all__ = ["KeepAlive", "LeaseCalls", "LeaseHub"]
-
 
 class LeaseCalls:
     """The part of `Client` for leases."""

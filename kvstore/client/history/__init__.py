@@ -8,17 +8,14 @@ etcd does not have these calls. A time is a timezone-aware datetime or Unix time
 resumes on another member after the last item.
 """
 
-from kvstore.client.history import erasure
 from kvstore.client.history.following import CaughtUp, follow_lists
-from kvstore.client.history.history_calls import ChangeKind, HistoryCalls
-from kvstore.client.history.retention import Ages, HistoryRetention, KeptHistory
-from kvstore.client.history.states import Difference, Differences, Past, PastKeys, T
+from kvstore.client.history.history_calls import HistoryCalls
+from kvstore.client.history.retention import HistoryRetention, KeptHistory
+from kvstore.client.history.states import Difference, Differences, Past, PastKeys
 from kvstore.client.history.times import Time, nanoseconds
 
 __all__ = [
-    "Ages",
     "CaughtUp",
-    "ChangeKind",
     "Difference",
     "Differences",
     "HistoryCalls",
@@ -26,9 +23,7 @@ __all__ = [
     "KeptHistory",
     "Past",
     "PastKeys",
-    "T",
     "Time",
-    "erasure",
     "follow_lists",
     "nanoseconds",
 ]

@@ -18,8 +18,8 @@ from typing import Final, Self, final
 from weakref import WeakSet
 
 from kvstore.client.errors import ClientError, NotLeader, SessionExpired
+from kvstore.client.keep_alive import KeepAlive
 from kvstore.client.kv import KeysAndLeases
-from kvstore.client.lease import KeepAlive
 from kvstore.client.recipes.callers import Caller, acts_for, identify
 from kvstore.client.recipes.lock_queue import Contender, WaitLimit, prefix_of
 from kvstore.client.recipes.session import Session

@@ -20,8 +20,8 @@ from weakref import WeakValueDictionary
 from kvstore.client.calls import with_header
 from kvstore.client.calls.retry_rules import OUTAGE_ERRORS
 from kvstore.client.errors import CLIENT_CLOSED, ClientError, LeaseNotFound, NotFound, SessionExpired
+from kvstore.client.keep_alive import KeepAlive
 from kvstore.client.kv import KeysAndLeases
-from kvstore.client.lease import KeepAlive
 from kvstore.client.lease_hub import lease_time
 from kvstore.client.recipes.callers import enclosing_blocks
 from kvstore.common.reserved import WORKER_LEASE

@@ -17,12 +17,11 @@ Each class of this package wraps an asyncio object, which lives on a background 
 from kvstore.client import preload  # noqa: F401
 from kvstore.client.sync.call_groups import SyncAuthCalls, SyncTaskCalls
 from kvstore.client.sync.client import SyncClient
-from kvstore.client.sync.history import SyncDifferences, SyncPast, SyncPastKeys, T
-from kvstore.client.sync.leases import L, SyncElection, SyncKeepAlive, SyncLock, SyncSession
+from kvstore.client.sync.history import SyncDifferences, SyncPast, SyncPastKeys
+from kvstore.client.sync.leases import SyncElection, SyncKeepAlive, SyncLock, SyncSession
 from kvstore.client.sync.streams import SyncConsumer, SyncSubscription, SyncView, SyncWatch
 
 __all__ = [
-    "L",
     "SyncAuthCalls",
     "SyncClient",
     "SyncConsumer",
@@ -37,5 +36,4 @@ __all__ = [
     "SyncTaskCalls",
     "SyncView",
     "SyncWatch",
-    "T",
 ]

@@ -11,7 +11,7 @@ from collections.abc import Callable, Coroutine, Iterator
 from functools import partial
 from typing import Any, Generic, Protocol, TypeVar
 
-from kvstore.client.lease import KeepAlive
+from kvstore.client.keep_alive import KeepAlive
 from kvstore.client.recipes.callers import identify
 from kvstore.client.recipes.election import Election
 from kvstore.client.recipes.lock import Lock

@@ -172,6 +172,6 @@ class SubscriptionCalls:
         space is freed or its value erased, a retry is refused, and retrying all dead letters skips and counts it. If a
         message is lost after its retry, the consumer gets a gap, or logs a warning and dead-letters it again.
         """
-        from kvstore.client.consumer import dead_letters
+        from kvstore.client.topics.dead_letters import dead_letters
 
         return dead_letters(cast(HistoryCalls, self), self.tasks, name, *ids)
