@@ -98,3 +98,8 @@ def lease_id(text: str) -> int:
         if number in _LEASE_IDS:
             return number
     raise usage(f"{text!r} is not a hexadecimal lease ID; `kvctl lease list` prints the IDs")
+
+
+def require_terminal(subcommand: str, *, yes: bool) -> None:
+    if not yes and not sys.stdin.isatty():
+        raise usage(f"{subcommand} prompts for confirmation; add --yes when stdin is not a terminal")

@@ -351,15 +351,7 @@ def _queue_and_unique_key(task: Task) -> tuple[str, str]:
 
 def _blocking(name: str, read: Coroutine[Any, Any, T]) -> T:
     """Run a read on the background loop. Raises TypeError if the caller is on an event loop."""
-    if _is_on_event_loop():
+    if asyncio._get_running_loop() is not None:
         read.close()
         raise TypeError(f"{name} would block the event loop; in a coroutine, use `await current().a{name}(key)`")
     return loop_thread().run(read)
-
-
-def _is_on_event_loop() -> bool:
-    try:
-        asyncio.get_running_loop()
-    except RuntimeError:
-        return False
-    return True

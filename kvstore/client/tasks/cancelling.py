@@ -7,7 +7,7 @@ from typing import Final, Unpack
 from kvstore.client.durations import InvalidOption
 from kvstore.client.errors import NotFound, PermissionDenied
 from kvstore.client.task_states import FINISHED, api_state
-from kvstore.client.tasks.finding import FindingCalls, TaskFilters, check_selection
+from kvstore.client.tasks.finding import FindingCalls, TaskFilters, batches, check_selection
 from kvstore.client.tasks.records import CancelledTasks, TaskInfo, state_name
 from kvstore.common.reserved import SUBSCRIPTION_QUEUE
 from kvstore.pb import tasks_pb2 as pb
@@ -99,7 +99,7 @@ class CancellingCalls(FindingCalls):
                 else:
                     reasons[task.id] = refusal
 
-        async for batch in _batches(selected()):
+        async for batch in batches(selected(), CONCURRENCY):
             await cancel_batch(batch)
 
         families = set(ids)  # the cancelled tasks and their descendants
@@ -131,13 +131,3 @@ def _check_filters(filters: TaskFilters, everything: bool) -> None:
         raise InvalidOption("finished tasks cannot be cancelled; delete them instead")
     if filters.get("queue", "").startswith(SUBSCRIPTION_QUEUE):
         raise InvalidOption("filters do not select the messages of a subscription; seek past them instead")
-
-
-async def _batches(tasks: AsyncIterator[TaskInfo]) -> AsyncIterator[list[TaskInfo]]:
-    batch: list[TaskInfo] = []
-    async for task in tasks:
-        batch.append(task)
-        if len(batch) == CONCURRENCY:
-            yield batch
-            batch = []
-    yield batch

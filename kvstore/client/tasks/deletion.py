@@ -25,7 +25,7 @@ from kvstore.client.errors import NotFound, PermissionDenied, PreconditionFailed
 from kvstore.client.task_states import FINISHED, state_word
 from kvstore.client.tasks.deletion_progress import DeletionProgress
 from kvstore.client.tasks.django_errors import delete_django_errors
-from kvstore.client.tasks.finding import FindingCalls
+from kvstore.client.tasks.finding import FindingCalls, batches
 from kvstore.client.tasks.parts import PartFinder, Unreadable
 from kvstore.client.tasks.records import Deleted, TaskInfo
 from kvstore.errors import Reason
@@ -95,13 +95,8 @@ class Deletion:
         await self._delete_with_parts(task, self._options.concurrency, is_task_id_exact)
 
     async def delete_each(self, tasks: AsyncIterator[TaskInfo]) -> None:
-        batch: list[TaskInfo] = []
-        async for task in tasks:
-            batch.append(task)
-            if len(batch) == self._options.concurrency:
-                await self._delete_batch(batch)
-                batch = []
-        await self._delete_batch(batch)
+        async for batch in batches(tasks, self._options.concurrency):
+            await self._delete_batch(batch)
 
     async def delete_postponed(self) -> None:
         """Delete the tasks that had to wait for others, until no further task can be deleted."""

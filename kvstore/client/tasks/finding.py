@@ -1,6 +1,6 @@
 """The calls that read tasks."""
 
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, AsyncIterator
 from datetime import datetime
 from typing import Final, TypedDict, Unpack
 
@@ -222,3 +222,13 @@ def _omits_messages(request: pb.TaskListRequest) -> bool:
     if not request.newest_first:
         return False
     return request.queue.startswith(SUBSCRIPTION_QUEUE) and request.state != pb.FAILED
+
+
+async def batches(tasks: AsyncIterator[TaskInfo], size: int) -> AsyncIterator[list[TaskInfo]]:
+    batch: list[TaskInfo] = []
+    async for task in tasks:
+        batch.append(task)
+        if len(batch) == size:
+            yield batch
+            batch = []
+    yield batch

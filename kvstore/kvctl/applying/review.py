@@ -16,7 +16,7 @@ from kvstore.kvctl.applying.commits import CHANGED_MEANWHILE, Commit
 from kvstore.kvctl.applying.edits import Edit
 from kvstore.kvctl.applying.plans import Plan
 from kvstore.kvctl.context import Context
-from kvstore.kvctl.failures import Failure, usage
+from kvstore.kvctl.failures import Failure
 from kvstore.kvctl.formats import counted, escaped, present, say, size, text_of, write, write_json
 from kvstore.kvctl.printers import kv_json
 
@@ -26,11 +26,6 @@ BINARY_BYTES_SHOWN: Final = 200
 InParts: TypeAlias = Annotated[
     bool, typer.Option("--in-parts", help="Allow several revisions, for a change beyond one request. Puts come first.")
 ]
-
-
-def require_terminal(subcommand: str, *, yes: bool) -> None:
-    if not yes and not sys.stdin.isatty():
-        raise usage(f"{subcommand} prompts for confirmation; add --yes when stdin is not a terminal")
 
 
 def show(context: Context, plan: Plan) -> None:

@@ -11,8 +11,8 @@ from kvstore.common.reserved import RESERVED_KEYS
 from kvstore.common.sizes import REQUEST_BYTES_CEILING
 from kvstore.kvctl.applying.edits import Edit, compare
 from kvstore.kvctl.applying.plans import Plan, plan_past, plan_puts
-from kvstore.kvctl.applying.review import InParts, confirm_and_commit, require_terminal, show, summary
-from kvstore.kvctl.arguments import Yes
+from kvstore.kvctl.applying.review import InParts, confirm_and_commit, show, summary
+from kvstore.kvctl.arguments import Yes, require_terminal
 from kvstore.kvctl.changes import from_arguments, point_option
 from kvstore.kvctl.context import Context, SimpleOrJson
 from kvstore.kvctl.copying import KeyRange

@@ -217,11 +217,10 @@ async def _compare_members(client: "Client", with_tasks: bool) -> tuple[dict[int
 async def _request_parts(client: "Client", with_tasks: bool) -> "AsyncIterator[CheckResponse]":
     """Yield the result of each part, and show the progress. All parts are compared at the revision of the first."""
     from kvstore.pb.peer_pb2 import CheckRequest
-    from kvstore.pb.peer_pb2_grpc import PeersStub
 
     request = CheckRequest(with_tasks=with_tasks)  # from the first key, at the current revision
     while True:
-        part = await client._calls.read(lambda endpoint: PeersStub(endpoint.channel).Check, request, PART_SECONDS)
+        part = await client._calls.read(lambda endpoint: endpoint.peers.Check, request, PART_SECONDS)
         yield part
         if not part.next_key:
             break
@@ -238,11 +237,10 @@ def _show_progress(text: str) -> None:
 
 async def _repair(client: "Client", members: list[int], source: int = 0) -> None:
     from kvstore.pb.peer_pb2 import RepairRequest
-    from kvstore.pb.peer_pb2_grpc import PeersStub
 
     for member in members:
         request = RepairRequest(member=member, source=source)
-        await client._calls.repeat(lambda endpoint: PeersStub(endpoint.channel).Repair, request, REPAIR_SECONDS)
+        await client._calls.repeat(lambda endpoint: endpoint.peers.Repair, request, REPAIR_SECONDS)
 
 
 def _cell_text(value: Any) -> str:

@@ -5,7 +5,6 @@ Erasures are numbered from 1. Once an erasure is committed, each member rewrites
 
 import asyncio
 import os
-import sys
 import time
 from dataclasses import asdict
 from typing import TYPE_CHECKING, Annotated, Any, Final
@@ -14,7 +13,7 @@ import typer
 
 from kvstore.client.types import prefix_end
 from kvstore.common.times import shown_ns
-from kvstore.kvctl.arguments import Prefix, Yes
+from kvstore.kvctl.arguments import Prefix, Yes, require_terminal
 from kvstore.kvctl.context import Context, NoFields, SimpleOrJson
 from kvstore.kvctl.failures import Failure, usage
 from kvstore.kvctl.formats import base64_text, counted, escaped, flush, quote, say, write, write_json
@@ -66,8 +65,7 @@ async def history_erase(
     if not key:
         raise usage("history erase: KEY must not be empty")
     wait_seconds = seconds(wait, "--wait")
-    if not (yes or dry_run or sys.stdin.isatty()):
-        raise usage("history erase prompts for confirmation; add --yes when stdin is not a terminal")
+    require_terminal("history erase", yes=yes or dry_run)
     raw_key = os.fsencode(key)
     plan = await context.client.erase_history(raw_key, prefix=prefix, dry_run=True)
     for line in _plan_lines(plan):

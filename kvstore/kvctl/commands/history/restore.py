@@ -6,8 +6,8 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 import typer
 
 from kvstore.kvctl.applying.plans import plan_past
-from kvstore.kvctl.applying.review import InParts, confirm_and_commit, require_terminal, show, summary
-from kvstore.kvctl.arguments import Yes
+from kvstore.kvctl.applying.review import InParts, confirm_and_commit, show, summary
+from kvstore.kvctl.arguments import Yes, require_terminal
 from kvstore.kvctl.changes import EMPTY_STORE_REVISION, at_arguments, point_option, revision_text
 from kvstore.kvctl.context import SimpleOrJson
 from kvstore.kvctl.copying import KeyRange

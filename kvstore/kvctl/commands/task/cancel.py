@@ -8,7 +8,7 @@ import typer
 
 from kvstore.client.errors import ClientError
 from kvstore.client.task_states import state_word
-from kvstore.kvctl.arguments import Yes
+from kvstore.kvctl.arguments import Yes, require_terminal
 from kvstore.kvctl.commands.task import arguments, selection
 from kvstore.kvctl.context import Context, SimpleOrJson
 from kvstore.kvctl.failures import Failure, usage
@@ -89,7 +89,7 @@ async def _cancel_matching(context: Context, filters: "TaskFilters", *, force: b
 
     confirmed_ids = None  # with --yes, every matching task is cancelled
     if not yes:
-        selection.require_terminal("task cancel")
+        require_terminal("task cancel", yes=yes)
         plan = await cancel_all(dry_run=True)
         selection.say_plan("cancel", plan)
         typer.confirm("Cancel these tasks?", abort=True, err=True)

@@ -11,7 +11,7 @@ import typer
 
 from kvstore.client.errors import NotFound, PreconditionFailed, UpgradeRequired
 from kvstore.common.reserved import QUEUE_KEYS
-from kvstore.kvctl.arguments import Yes
+from kvstore.kvctl.arguments import Yes, require_terminal
 from kvstore.kvctl.commands.history import erase as history_erase
 from kvstore.kvctl.commands.task import arguments, selection
 from kvstore.kvctl.commands.task.erasure import ERASE_ALL_COMMANDS, advise_on_failure, erase_deleted_tasks
@@ -94,8 +94,7 @@ async def task_delete(
     wait_seconds = seconds(wait, "--wait")
     ids = ids or []
     selection.check("task delete", ids, filters, select_all)
-    if not (yes or dry_run):
-        selection.require_terminal("task delete")
+    require_terminal("task delete", yes=yes or dry_run)
     if erase:  # fail before anything is deleted if the user may not erase
         await context.client.erase_history(QUEUE_KEYS, dry_run=True)
 

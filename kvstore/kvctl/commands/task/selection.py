@@ -1,6 +1,5 @@
 """Checks and shows the tasks that `kvctl task cancel` or `kvctl task delete` selects."""
 
-import sys
 from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
@@ -23,11 +22,6 @@ def check(subcommand: str, ids: list[str], filters: "TaskFilters", select_all: b
         raise usage(f"{subcommand}: give either IDs, or filters or --all")
     if "" in (*ids, *filters.values()):
         raise usage(f"{subcommand}: an ID or a filter is empty")
-
-
-def require_terminal(subcommand: str) -> None:
-    if not sys.stdin.isatty():
-        raise usage(f"{subcommand} prompts for confirmation; add --yes when stdin is not a terminal")
 
 
 def show_plan(context: Context, plan: "CancelledTasks | Deleted") -> None:
