@@ -123,16 +123,13 @@ class Consumer:
 
     async def _messages(self) -> AsyncIterator[Message]:
         while True:
-            item = self._poll() or await self._next()  # wait only if no message is ready
+            item = self._inbox.poll() or await self._next()  # wait only if no message is ready
             if item is None:
                 return
             if isinstance(item, PendingGap):  # unread messages have been pruned
                 await item.report()
             else:
                 yield item
-
-    def _poll(self) -> Message | None:
-        return self._inbox.poll()
 
     async def _next(self) -> Message | PendingGap | None:
         message = await self._inbox.next()

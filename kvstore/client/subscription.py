@@ -15,19 +15,18 @@ import asyncio
 from collections.abc import AsyncIterator, Sequence
 from functools import partial
 from types import TracebackType
-from typing import Self, Unpack, final
+from typing import Self, final
 
 from kvstore.client import txn
 from kvstore.client.calls import Calls
 from kvstore.client.commits import split_tasks
 from kvstore.client.durations import Duration, InvalidOption, duration_ms
 from kvstore.client.errors import MessagesPruned, NotFound, SessionExpired, Unavailable
-from kvstore.client.history import Time
 from kvstore.client.kv import KeysAndLeases
 from kvstore.client.tasks import TaskCalls
 from kvstore.client.topics.failures import FAILED_TOO_LATE, error_text, failure_of
 from kvstore.client.topics.gaps import PendingGap
-from kvstore.client.topics.options import OnGap, RetryOptions, check_on_gap, subscription_request
+from kvstore.client.topics.options import OnGap, check_on_gap
 from kvstore.client.topics.ordered.candidate import Candidate
 from kvstore.client.topics.ordered.loops import LoopGuard
 from kvstore.client.topics.ordered.registration import DELETED, Registration
@@ -36,11 +35,11 @@ from kvstore.client.topics.ordered.subscriber import Subscriber
 from kvstore.client.topics.ordered.turn import Turn
 from kvstore.client.topics.session import SubscriptionSession
 from kvstore.client.topics.spans import ConsumerSpans
-from kvstore.client.types import Bytes, Change, Message, key_range
+from kvstore.client.types import Change, Message, key_range
 from kvstore.common.queues.offsets import END_OF_REVISION
 from kvstore.common.queues.topics import pattern_prefix
 from kvstore.pb.rpc_pb2 import Compare
-from kvstore.pb.tasks_pb2 import Task
+from kvstore.pb.tasks_pb2 import Task, TaskSetSubscriptionRequest
 
 
 @final
@@ -71,39 +70,21 @@ class Subscription:
         calls: Calls,
         task_calls: TaskCalls,
         name: str,
-        key: Bytes,
-        range_end: Bytes | None,
-        *,
-        prefix: bool,
-        from_revision: int,
-        from_time: Time | None,
-        only_new: bool,
+        request: TaskSetSubscriptionRequest,
         ttl: int,
-        topic: str = "",
-        on_gap: OnGap | None = None,
-        **options: Unpack[RetryOptions],
+        on_gap: OnGap | None,
+        *,
+        has_source: bool,
     ) -> None:
         check_on_gap(on_gap)
-        request = subscription_request(
-            name,
-            key,
-            keep=True,  # leave an existing subscription unchanged
-            range_end=range_end,
-            prefix=prefix or not key,  # an empty key selects all keys
-            topic=topic,
-            from_revision=from_revision or None,
-            from_time=from_time,
-            only_new=only_new,
-            **options,
-        )
         # The cluster resolves a topic to a key range only for registered subscriptions, so resolve it here.
-        if topic:
+        if request.subscription.pattern:
             request.subscription.key, request.subscription.range_end = _topic_range(request.subscription.pattern)
 
         self._calls = calls
         self._tasks = task_calls
         self._on_gap = on_gap
-        self._registration = Registration(calls, name, request, has_source=bool(topic or key or prefix))
+        self._registration = Registration(calls, name, request, has_source=has_source)
         self._candidate = Candidate(client, task_calls, self._registration, ttl)
         self._iteration_guard = LoopGuard()
         self._spans = ConsumerSpans("messaging.destination.subscription.name", name)

@@ -62,9 +62,5 @@ def check_name(what: str, name: object) -> None:
 
     All names within a workflow run follow the rule that the cluster has for the names of signals.
     """
-    if not (isinstance(name, str) and _is_valid_name(name)):
+    if not (isinstance(name, str) and name.isprintable() and 0 < len(name.encode()) <= SIGNAL_NAME_BYTES_MAX):
         raise InvalidOption(f"{what} needs a name of 1 to {SIGNAL_NAME_BYTES_MAX} printable bytes, not {name!r:.200}")
-
-
-def _is_valid_name(name: str) -> bool:
-    return name.isprintable() and 0 < len(name.encode()) <= SIGNAL_NAME_BYTES_MAX

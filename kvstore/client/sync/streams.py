@@ -141,7 +141,7 @@ class SyncConsumer(_Consuming[Consumer]):
         thread, consumer = self._reach()
         # Nothing is read ahead, because taking a message from the consumer starts its attempt.
         while True:
-            item = consumer._poll() or thread.run(consumer._next())  # wake the loop only if no message is ready
+            item = consumer._inbox.poll() or thread.run(consumer._next())  # wake the loop only if no message is ready
             if item is None:
                 return
             if isinstance(item, PendingGap):  # unread items have been pruned

@@ -11,7 +11,7 @@ A group has a *final task*, which waits for all the others. With 1,200 tasks, th
 import secrets
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, TypeAlias
 
 from kvstore.client.errors import ClientError
 from kvstore.pb.tasks_pb2 import GroupPart, Task, TaskSubmitRequest, TaskSubmitResponse
@@ -22,17 +22,12 @@ PART_BYTES: Final = 512 << 10  # well below the default limit on a request
 _Send: TypeAlias = Callable[[TaskSubmitRequest], Awaitable[TaskSubmitResponse]]
 
 
-class SubmittedGroup(NamedTuple):
-    final_id: str
-    is_duplicate: bool  # the group existed already
-
-
-async def submit_in_parts(send: _Send, tasks: Sequence[Task], tasks_per_part_max: int) -> SubmittedGroup:
-    """Submit a group, whose final task is `tasks[0]`."""
+async def submit_in_parts(send: _Send, tasks: Sequence[Task], tasks_per_part_max: int) -> tuple[str, bool]:
+    """Submit a group, whose final task is `tasks[0]`. Returns that task's id, and whether the group existed."""
     first_part, *later_parts = _split(tasks, tasks_per_part_max)
     if not later_parts:
         response = await send(TaskSubmitRequest(tasks=first_part))
-        return SubmittedGroup(response.ids[0], bool(response.duplicates))
+        return response.ids[0], bool(response.duplicates)
 
     submission_id = secrets.token_hex(16)  # tells the cluster which requests belong together
     position = GroupPart(group=submission_id)
@@ -48,7 +43,7 @@ async def submit_in_parts(send: _Send, tasks: Sequence[Task], tasks_per_part_max
         position.offset += len(part)
 
     await _drain_pending(send, position, response)
-    return SubmittedGroup(response.group, bool(response.duplicates))
+    return response.group, bool(response.duplicates)
 
 
 async def _drain_pending(send: _Send, end: GroupPart, response: TaskSubmitResponse) -> None:

@@ -65,22 +65,21 @@ class SubscriptionCalls:
         """
         from kvstore.client.subscription import Subscription
 
-        return Subscription(
-            cast(KeysAndLeases, self),
-            self._calls,
-            self.tasks,
+        request = subscription_request(
             name,
             key,
-            range_end,
-            prefix=prefix,
-            from_revision=from_revision,
+            keep=True,  # leave an existing subscription unchanged
+            range_end=range_end,
+            prefix=prefix or not key,  # an empty key selects all keys
+            topic=topic,
+            from_revision=from_revision or None,
             from_time=from_time,
             only_new=only_new,
-            ttl=ttl,
-            topic=topic,
-            on_gap=on_gap,
             **options,
         )
+        client = cast(KeysAndLeases, self)
+        has_source = bool(topic or key or prefix)
+        return Subscription(client, self._calls, self.tasks, name, request, ttl, on_gap, has_source=has_source)
 
     def consume(
         self,

@@ -30,8 +30,10 @@ class Program:
 
     def load_function(self, request: LoadRequest) -> TaskFunction[..., Any]:
         if self._loader is None:
-            _prepare_process(self._setup)
-            self._loader = _new_loader(self._setup)
+            setup = self._setup
+            _prepare_process(setup)
+            entry_point = pickle.loads(setup.entry_point)
+            self._loader = Loader(entry_point, setup.hook_modules, is_worker_isolated=setup.is_worker_isolated)
         if request.name not in self._functions:
             self._functions[request.name] = self._loader.find(request)
         return self._functions[request.name]
@@ -57,10 +59,6 @@ def _prepare_process(setup: Setup) -> None:
     process._inheriting = True
     multiprocessing.spawn.prepare(setup.preparation)
     del process._inheriting
-
-
-def _new_loader(setup: Setup) -> Loader:
-    return Loader(pickle.loads(setup.entry_point), setup.hook_modules, is_worker_isolated=setup.is_worker_isolated)
 
 
 def _check_hooks(app: App, setup: Setup) -> None:

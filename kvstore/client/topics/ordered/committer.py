@@ -16,7 +16,7 @@ from kvstore.client import txn
 from kvstore.client.calls.kept_keys import keeping_keys
 from kvstore.client.errors import ClientError, RateLimited, Unavailable
 from kvstore.client.task_ids import warn_if_reused
-from kvstore.client.tasks import Submitted, TaskCalls
+from kvstore.client.tasks import TaskCalls
 from kvstore.client.topics.failures import ALREADY_DONE, count_and_log_failure
 from kvstore.client.topics.ordered.stored_offset import NO_OFFSET, StoredOffset
 from kvstore.client.topics.session import SubscriptionSession
@@ -135,7 +135,7 @@ class Committer:
             # Unrelated tasks have the same ids. Unlike `submit`, `Client.txn` skips such duplicates, and warns of them.
             succeeded = (await self._client.txn(when, [*then, *tasks])).succeeded
         else:
-            _warn_of_duplicates(tasks, submitted)
+            warn_if_reused(task for task in tasks if task.id in submitted.duplicates)
 
         await self._update_or_reload_offset(offset, value, succeeded)
         return self._stored.offset != offset_before
@@ -147,7 +147,3 @@ class Committer:
         else:
             self._stored.last_sent = None
             await self._reload_offset()  # an earlier try may have moved the offset
-
-
-def _warn_of_duplicates(tasks: Sequence[Task], submitted: Submitted) -> None:
-    warn_if_reused(task for task in tasks if task.id in submitted.duplicates)
