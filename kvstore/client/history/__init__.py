@@ -9,10 +9,9 @@ resumes on another member after the last item.
 """
 
 from kvstore.client.history.following import CaughtUp, follow_lists
-from kvstore.client.history.history_calls import HistoryCalls
+from kvstore.client.history.history_calls import HistoryCalls, Time, nanoseconds
 from kvstore.client.history.retention import HistoryRetention, KeptHistory
 from kvstore.client.history.states import Difference, Differences, Past, PastKeys
-from kvstore.client.history.times import Time, nanoseconds
 
 __all__ = [
     "CaughtUp",

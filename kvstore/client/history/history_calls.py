@@ -2,8 +2,8 @@
 
 from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Mapping
 from contextlib import aclosing
-from datetime import timedelta
-from typing import Literal, TypeAlias
+from datetime import UTC, datetime, timedelta
+from typing import Final, Literal, TypeAlias
 
 from kvstore.client.calls import Calls
 from kvstore.client.errors import PreconditionFailed
@@ -12,13 +12,15 @@ from kvstore.client.history.following import CaughtUp, follow_lists
 from kvstore.client.history.missing import report_for
 from kvstore.client.history.retention import HistoryRetention, KeptHistory, PolicyChange
 from kvstore.client.history.states import Differences, Past, PastKeys, differences_in, keys_in
-from kvstore.client.history.times import Time, nanoseconds
 from kvstore.client.types import Bytes, Change, key_range, to_bytes
 from kvstore.common.queues.topics import topic_key
 from kvstore.errors import POLICY_CHANGED
 from kvstore.pb import history_pb2 as pb
 
 ChangeKind: TypeAlias = Literal["PUT", "DELETE"]
+Time: TypeAlias = datetime | int  # a datetime with a time zone, or Unix time in nanoseconds
+
+_EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 
 
 class HistoryCalls:
@@ -342,3 +344,12 @@ def _wire_offset(after: Change | tuple[int, int] | None) -> pb.Place | None:
         return pb.Place(revision=after.revision, sub=after.sub)
     revision, sub = after
     return pb.Place(revision=revision, sub=sub)
+
+
+def nanoseconds(time: Time | None) -> int:
+    """Convert a time to Unix nanoseconds, or None to 0."""
+    if not isinstance(time, datetime):
+        return time or 0
+    if time.tzinfo is None:
+        raise ValueError(f"{time} has no time zone")
+    return (time - _EPOCH) // timedelta(microseconds=1) * 1000

@@ -9,6 +9,7 @@ A rewind may discard `_reader` during any await. So a step that waits gets its r
 """
 
 import asyncio
+from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Final, final
 
@@ -16,11 +17,9 @@ from kvstore.client.calls import Calls
 from kvstore.client.calls.kept_keys import keeping_keys
 from kvstore.client.errors import ClientError, MessagesPruned, PreconditionFailed
 from kvstore.client.topics.ordered.attempts import Attempts, Failure
-from kvstore.client.topics.ordered.failed_commits import FailedCommits
 from kvstore.client.topics.ordered.position import Position, offset_before, offset_of
 from kvstore.client.topics.ordered.reader import ChangeReader
 from kvstore.client.topics.ordered.redelivery import Redelivery
-from kvstore.client.topics.ordered.run_timer import RunTimer
 from kvstore.client.topics.ordered.turn import Turn
 from kvstore.client.types import Change
 from kvstore.common.queues.offsets import END_OF_REVISION, Offset
@@ -28,6 +27,60 @@ from kvstore.pb.history_pb2 import Place
 from kvstore.pb.tasks_pb2 import TaskAddDeadLetterRequest, TaskSetSubscriptionRequest
 
 KEY_BYTES_MAX: Final = 1024  # a dead letter stores at most this many bytes of the change's key
+
+
+@final
+class FailedCommits:
+    """The changes for which `done` has failed, until they are committed or due to be delivered again.
+
+    Suppose that `done` returns False for change 5, because a comparison has failed. If the program could go on and
+    commit change 6, the offset would move past both changes, and the writes for change 5 would never be made.
+    """
+
+    def __init__(self, subscription_name: str) -> None:
+        self.offsets: set[Offset] = set()
+        self._name = subscription_name
+
+    def precede(self, offset: Offset) -> bool:
+        return any(failed < offset for failed in self.offsets)
+
+    def check_not_skipped(self, offset: Offset) -> None:
+        """Raise if `offset` lies past one of the changes. Handlers catch ValueError, so this is a RuntimeError."""
+        if self.precede(offset):
+            revision, _ = min(self.offsets)
+            raise RuntimeError(
+                f"the subscription {self._name} would skip the change at revision {revision}, whose `done` has failed; "
+                "call `done` for it again, `failed` to retry it, or `ack` to skip it"
+            )
+
+    def forget_after(self, last_kept: Offset) -> None:
+        self.offsets = {offset for offset in self.offsets if offset <= last_kept}
+
+
+@final
+class RunTimer:
+    """Limits the handling of one change. It can be stopped only until it expires; then its handler runs to the end."""
+
+    def __init__(self, seconds: float) -> None:
+        """seconds: the subscription's `run_timeout`, or 0 if it has none."""
+        self.seconds = seconds
+        self.is_enabled = seconds != 0
+        self.sleeping_task: asyncio.Task[None] | None = None  # the timer's task while it sleeps
+        self.handler_task: asyncio.Task[None] | None = None  # the same task once it has begun to run the handler
+
+    def start(self, change: Change, on_expiry: Callable[[Change], Awaitable[None]]) -> None:
+        self.sleeping_task = asyncio.create_task(self._run(change, on_expiry))
+
+    def stop(self) -> None:
+        if self.sleeping_task is not None:
+            self.sleeping_task.cancel()
+            self.sleeping_task = None
+
+    async def _run(self, change: Change, on_expiry: Callable[[Change], Awaitable[None]]) -> None:
+        await asyncio.sleep(self.seconds)
+        self.handler_task = self.sleeping_task
+        self.sleeping_task = None
+        await on_expiry(change)
 
 
 @final

@@ -5,22 +5,24 @@ They run on an event loop of the run's own. The worker's event loop, which drive
 
 import asyncio
 import inspect
+import sys
 import zlib
-from collections.abc import Callable, Container, Coroutine, Iterator
+from collections.abc import Callable, Container, Coroutine, Iterable, Iterator
 from contextvars import Context, copy_context
 from itertools import count
+from types import FrameType
 from typing import Any, Final, cast, final
 
 from kvstore.tasks.attempt.outcome import Failure
 from kvstore.tasks.workflows.errors import io_failure
 from kvstore.tasks.workflows.identity import short_digest
 from kvstore.tasks.workflows.loop.context import branch_context, switch_attempt_context
-from kvstore.tasks.workflows.loop.coroutine_proxy import CoroutineProxy, begin_await, calling_frames
-from kvstore.tasks.workflows.loop.lines import user_line
 
 # A branch's *serial* is its hash. A run counts them up from a checksum of its id, shifted left by this many bits.
 _SERIAL_BITS: Final = 12
 _WAIT_FOR_NAMES: Final = ("wait_for", "_wait_in_place")
+
+_LIBRARIES: Final = ("asyncio", "threading", "contextlib", "kvstore.tasks", "kvstore.contrib")
 
 
 @final
@@ -49,7 +51,6 @@ class Branch(asyncio.Task[Any]):
         self.id: int = 0  # only the root keeps 0
 
         self.attempt_context: Context = branches.attempt_context  # the worker's variables when the branch last ran
-        self.awaited: Any = None  # the future on which the branch is blocked
         self.has_failed_before = False  # an earlier attempt has already seen the branch's exception
         self.last_timer_entries: list[int] = []  # the journal entries to blame if the branch raises `TimeoutError`
 
@@ -57,7 +58,7 @@ class Branch(asyncio.Task[Any]):
             self.id = parent.next_id(*branches.identity(parent, coroutine))
             self.attempt_context = parent.attempt_context
 
-        self.proxy = CoroutineProxy(coroutine, observer=self)  # calls the hooks below
+        self.proxy = CoroutineProxy(coroutine, self)  # calls the hooks below
         super().__init__(self.proxy, loop=loop, name=name, context=context or branch_context())
         branches.add(self)
 
@@ -77,7 +78,6 @@ class Branch(asyncio.Task[Any]):
 
     def release(self) -> None:
         """Break the cycles of a branch that has ended, so that it is freed without the garbage collector."""
-        self.awaited = None
         self._parent = None
         self.proxy.detach()
 
@@ -133,7 +133,6 @@ class Branch(asyncio.Task[Any]):
         self.branches.on_error(self, error)
 
     def note_blocked(self, awaited: Any) -> None:
-        self.awaited = awaited
         branches = self.branches
         is_untracked = type(awaited) is asyncio.Future  # the futures that the run's loop creates are subclasses
         if is_untracked:
@@ -234,3 +233,78 @@ class Branches:
                 if parent.peek_id(name, *arguments) in self._recorded_ids:
                     self._wait_for_name = name
         return self._wait_for_name
+
+
+@final
+class CoroutineProxy(Coroutine[Any, Any, Any]):
+    """Lets an asyncio task observe its own coroutine, for which asyncio has no hooks.
+
+        task  -- send, throw -->  CoroutineProxy  -- send, throw -->  coroutine
+
+    The proxy reports to its `Branch` whenever the coroutine resumes, blocks or raises.
+    """
+
+    def __init__(self, coroutine: Coroutine[Any, Any, Any], branch: Branch) -> None:
+        self.was_thrown_into = False  # the coroutine has last been resumed with an exception
+        self._coroutine = coroutine
+        self._branch = branch
+
+    def detach(self) -> None:
+        """Drop the reference to the branch, once the coroutine has ended."""
+        del self._branch
+
+    def send(self, value: object) -> Any:
+        self.was_thrown_into = False
+        return self._resume(self._coroutine.send, value)
+
+    def throw(self, error: Any, *_: Any) -> Any:
+        self.was_thrown_into = True
+        return self._resume(self._coroutine.throw, error)
+
+    def close(self) -> None:
+        self._coroutine.close()
+
+    def __await__(self) -> Any:
+        raise NotImplementedError
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._coroutine, name)
+
+    def _resume(self, resume: Callable[[Any], Any], value: object) -> Any:
+        """Run the coroutine until it blocks, and return the future for which the task must wait."""
+        branch = self._branch
+        branch.note_resume()
+        try:
+            awaited = branch.check_await(resume(value))
+        except StopIteration:  # the coroutine has returned
+            raise
+        except Exception as error:
+            branch.note_error(error)
+            raise
+        branch.note_blocked(awaited)
+        return awaited
+
+
+def begin_await(future: asyncio.Future[Any]) -> Any:
+    """Return what `await future` would yield to the task. The future must be pending."""
+    return next(future.__await__())
+
+
+def calling_frames() -> list[FrameType]:
+    """Return the caller's stack within its proxied coroutine, from the innermost frame."""
+    frames = []
+    end = CoroutineProxy._resume.__code__  # the frames from there on belong to the event loop
+    frame: FrameType | None = sys._getframe(1)  # this function's own frame would make a cycle with `frames`
+    while frame is not None and frame.f_code is not end:
+        frames.append(frame)
+        frame = frame.f_back
+    return frames
+
+
+def user_line(frames: Iterable[FrameType]) -> str:
+    """Return FILE:NUMBER of the first frame of the user's code, preferably outside of installed packages."""
+    users = [frame for frame in frames if not frame.f_globals.get("__name__", "").startswith(_LIBRARIES)]
+    if not users:
+        return "an unknown line"
+    shown = next((frame for frame in users if "site-packages" not in frame.f_code.co_filename), users[0])
+    return f"{shown.f_code.co_filename}:{shown.f_lineno}"

@@ -8,6 +8,7 @@ are blocked, only an entry of the run's journal or the end of a call in `host_ca
 # mypy: disable-error-code="override"
 
 import asyncio
+import inspect
 import sys
 from collections import deque
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine
@@ -16,13 +17,13 @@ from contextvars import Context
 from itertools import count
 from typing import Any, Final, NamedTuple, final
 
+from kvstore.client.calls.context import before_write
 from kvstore.client.logs import Logger
 from kvstore.tasks.attempt.outcome import leaves
 from kvstore.tasks.workflows.errors import ContinueAsNew
 from kvstore.tasks.workflows.loop.branches import Branch, Branches
-from kvstore.tasks.workflows.loop.client_proxy import ClientProxy
 from kvstore.tasks.workflows.loop.context import branch_context
-from kvstore.tasks.workflows.loop.io_guard import IoGuard, refuse_io_methods
+from kvstore.tasks.workflows.loop.io_guard import IoGuard, RefusedWrite, refuse_io_methods
 from kvstore.tasks.workflows.loop.ordering import OrderedLoop
 
 log = Logger(__name__)
@@ -242,3 +243,50 @@ class RunLoop(OrderedLoop):
 
     def close(self) -> None:
         self._is_closed = True
+
+
+@final
+class ClientProxy:
+    """Stands in for the client, or for a part of it such as `client.tasks`.
+
+    The run's loop has no sockets, so `await app.client.get("key")` in a workflow's function is carried out on the host.
+    """
+
+    def __init__(self, loop: RunLoop, target: object) -> None:
+        self._loop = loop
+        self._target = target
+
+    def __getattr__(self, name: str) -> Any:
+        attribute = getattr(self._target, name)
+        running_loop: object = asyncio._get_running_loop()
+        if running_loop is not self._loop:  # the workflow has passed this proxy to a step, which may do any I/O
+            return attribute
+        if callable(attribute):
+            return _method_on_host(self._loop, name, attribute)
+        is_part_of_client = type(attribute).__module__.startswith("kvstore.client")
+        return ClientProxy(self._loop, attribute) if is_part_of_client else attribute
+
+
+def _method_on_host(loop: RunLoop, name: str, method: Callable[..., Any]) -> Callable[..., Any]:
+    """Wrap a coroutine method so that the host awaits it. Any other method fails the workflow's run."""
+    if not inspect.iscoroutinefunction(method):
+        raise loop.io_guard.fail_run(f"uses the client's {name}")
+
+    async def call(*args: Any, **kwargs: Any) -> Any:
+        guard = loop.io_guard
+
+        async def call_without_writes() -> Any:
+            token = before_write.set(guard.refuse_write)
+            try:
+                return await method(*args, **kwargs)
+            finally:
+                before_write.reset(token)
+
+        guard.raise_if_forbidden()
+        guard.warn_once_per_line(f"the client's {name}")
+        try:
+            return await loop.on_host(call_without_writes)
+        except RefusedWrite:
+            raise guard.fail_run(f"writes with the client's {name}") from None
+
+    return call
