@@ -1,4 +1,4 @@
-"""What every call object offers, as in grpc.aio: cancellation, metadata and the final status.
+"""What every call object offers of grpc.aio's interface: cancellation, metadata and the final status.
 
     call = stub.Put(request)
     code = await call.code()
@@ -7,11 +7,10 @@ A call is the caller's view of a Stream, whose `code` is None until the call has
 only when a caller needs them, because grpc is slow to load.
 """
 
-from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Generic, TypeVar
+from typing import TYPE_CHECKING, Generic, TypeVar
 
 from kvstore.errors import Code
-from kvstore.rpc.client.stream import OK, Stream
+from kvstore.rpc.client.stream import Stream
 
 if TYPE_CHECKING:
     import grpc.aio
@@ -41,21 +40,6 @@ class BaseCall(Generic[S]):
     def done(self) -> bool:
         return self._stream.code is not None
 
-    def time_remaining(self) -> float | None:
-        stream = self._stream
-        if stream.timeout is None:
-            return None
-        return max(stream.deadline - stream.method.loop.time(), 0.0)
-
-    def add_done_callback(self, callback: "Callable[[Any], None]") -> None:
-        stream = self._stream
-        if stream.code is not None:
-            callback(self)
-            return
-        if stream.callbacks is None:
-            stream.callbacks = []
-        stream.callbacks.append(lambda: callback(self))
-
     async def initial_metadata(self) -> "grpc.aio.Metadata":
         from kvstore.rpc.client.grpc_types import metadata_of
 
@@ -79,17 +63,6 @@ class BaseCall(Generic[S]):
 
     async def details(self) -> str:
         return (await self._wait_for_status()).details
-
-    async def debug_error_string(self) -> str:
-        stream = await self._wait_for_status()
-        return "" if stream.code is OK else stream.debug_string()
-
-    async def wait_for_connection(self) -> None:
-        stream = self._stream
-        while stream.session is None and stream.code is None:
-            await stream.waiter()
-        if stream.code is not None and stream.code is not OK:
-            raise stream.error()
 
     async def _wait_for_status(self) -> S:
         stream = self._stream

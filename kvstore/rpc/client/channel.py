@@ -28,7 +28,6 @@ from kvstore.rpc.client.stream import Method, Stream
 from kvstore.rpc.client.unary_response import UnaryResponse
 from kvstore.rpc.options import ChannelOptions
 from kvstore.rpc.wire import metadata as headers
-from kvstore.rpc.wire.framing import DEFLATE, GZIP, IDENTITY
 
 if TYPE_CHECKING:
     import grpc
@@ -40,7 +39,6 @@ Deserializer: TypeAlias = Callable[[bytes], Any] | None
 CLOSED: Final = "Channel is closed."
 _IDEMPOTENCY_HEADER: Final = IDEMPOTENCY_KEY.encode()
 _SHUTDOWN: Final = State.SHUTDOWN  # a constant, because looking up a member of an enum is slow
-_COMPRESSION: Final = {None: IDENTITY, 0: IDENTITY, 1: DEFLATE, 2: GZIP}  # by grpc.Compression's numbers
 
 
 class _MultiCallable:
@@ -56,31 +54,16 @@ class _MultiCallable:
         self._stream_type = stream_type
         self._call_type = call_type
 
-    def _new_stream(
-        self,
-        timeout: float | None,
-        metadata: Metadata,
-        credentials: object | None,
-        wait_for_ready: bool | None,
-        compression: "grpc.Compression | None",
-    ) -> Stream:
+    def _new_stream(self, timeout: float | None, metadata: Metadata, wait_for_ready: bool | None) -> Stream:
         """Create a stream without starting it."""
         if self._connector.state is _SHUTDOWN:
             raise usage_error(CLOSED)
-        if credentials is not None:
-            raise ValueError("per-call credentials are not supported; send them as metadata")
 
         extra_headers: list[tuple[bytes, bytes]] = headers.encode(metadata) if metadata else []
-        encoding = IDENTITY
-        if compression is not None:
-            encoding = _COMPRESSION[int(compression)]
-            if encoding != IDENTITY:
-                extra_headers.insert(0, (b"grpc-encoding", encoding.encode()))
-
         # Convert the timeout to a float, because the compiled Stream class refuses other number types, such as NumPy's.
         # `float` would also accept a string, so 0 is added first, which raises TypeError for a string.
         seconds = None if timeout is None else float(timeout + 0)
-        return self._stream_type(self._method, seconds, extra_headers, bool(wait_for_ready), encoding)
+        return self._stream_type(self._method, seconds, extra_headers, bool(wait_for_ready))
 
 
 class UnaryRequest(_MultiCallable):
@@ -94,11 +77,9 @@ class UnaryRequest(_MultiCallable):
         *,
         timeout: float | None = None,
         metadata: Metadata = None,
-        credentials: object | None = None,
         wait_for_ready: bool | None = None,
-        compression: "grpc.Compression | None" = None,
     ) -> Any:
-        stream = self._new_stream(timeout, metadata, credentials, wait_for_ready, compression)
+        stream = self._new_stream(timeout, metadata, wait_for_ready)
         stream.unary_request = stream.frame_or_fail(request)
         if stream.unary_request is not None:  # otherwise the serializer has raised, and the call has already failed
             stream.start()
@@ -120,7 +101,7 @@ class UnaryUnary(UnaryRequest):
             extra_headers.append((_IDEMPOTENCY_HEADER, key.encode()))
         timeout = float(timeout)  # the compiled Stream class refuses other number types
         wait_for_ready = False
-        stream = UnaryResponse(self._method, timeout, extra_headers, wait_for_ready, IDENTITY)
+        stream = UnaryResponse(self._method, timeout, extra_headers, wait_for_ready)
         stream.start_with_wakeup(request, float(wake_seconds))
         return stream
 
@@ -141,11 +122,9 @@ class StreamRequest(_MultiCallable):
         request_iterator: Requests | None = None,
         timeout: float | None = None,
         metadata: Metadata = None,
-        credentials: object | None = None,
         wait_for_ready: bool | None = None,
-        compression: "grpc.Compression | None" = None,
     ) -> Any:
-        stream = self._new_stream(timeout, metadata, credentials, wait_for_ready, compression)
+        stream = self._new_stream(timeout, metadata, wait_for_ready)
         stream.start()
         return self._call_type(stream, request_iterator)
 

@@ -21,10 +21,8 @@ class ResponseStream(Stream):
 
     __slots__ = ("bytes_to_acknowledge", "inbox", "partial_bytes", "pending_status")
 
-    def __init__(
-        self, method: Method, timeout: float | None, metadata_headers: Headers, wait_for_ready: bool, compression: str
-    ) -> None:
-        super().__init__(method, timeout, metadata_headers, wait_for_ready, compression)
+    def __init__(self, method: Method, timeout: float | None, metadata_headers: Headers, wait_for_ready: bool) -> None:
+        super().__init__(method, timeout, metadata_headers, wait_for_ready)
         self.inbox: deque[tuple[bytes, int]] = deque()  # messages, with the bytes to acknowledge for each
         self.partial_bytes = 0  # unacknowledged bytes of the incomplete message
         self.bytes_to_acknowledge = 0  # collected for the next call of `_acknowledge`

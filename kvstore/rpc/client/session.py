@@ -299,7 +299,7 @@ class ClientSession(ClientSending[Stream]):
         for stream_id in unprocessed:
             stream = self.streams.pop(stream_id, None)
             if stream is None:
-                continue  # another stream's callback has cancelled this stream in the meantime
+                continue  # it has ended while an earlier stream was retried or failed
             nghttp2.reset(self.connection, stream_id, ErrorCode.CANCEL)
             details = self._goaway_text or "the server is closing the connection and did not process the call"
             self._retry_or_fail(stream, (Code.UNAVAILABLE, details), is_unprocessed=True)

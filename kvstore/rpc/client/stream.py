@@ -66,7 +66,6 @@ class Stream(ABC):
     """What all calls share. The subclasses `UnaryResponse` and `ResponseStream` receive the messages."""
 
     __slots__ = (
-        "callbacks",
         "code",
         "deadline",
         "deadline_bucket",
@@ -81,7 +80,6 @@ class Stream(ABC):
         "is_transfer_done",
         "metadata_headers",
         "method",
-        "request_encoding",
         "response_encoding",
         "response_headers",
         "sender_task",
@@ -93,15 +91,12 @@ class Stream(ABC):
         "waiters",
     )
 
-    def __init__(
-        self, method: Method, timeout: float | None, metadata_headers: Headers, wait_for_ready: bool, compression: str
-    ) -> None:
+    def __init__(self, method: Method, timeout: float | None, metadata_headers: Headers, wait_for_ready: bool) -> None:
         """With `wait_for_ready`, the call keeps waiting after a failed connection attempt instead of failing."""
         self.method = method
 
         # The request
         self.metadata_headers = metadata_headers
-        self.request_encoding = compression
         self.unary_request: bytes | None = None  # already framed; None if the call streams its requests
         self.is_half_closed = False  # the client has finished sending
 
@@ -132,7 +127,6 @@ class Stream(ABC):
         self.deframer: Deframer | None = None
         self.waiters: list[asyncio.Future[None]] | None = None
         self.header_waiters: list[asyncio.Future[None]] | None = None
-        self.callbacks: list[Callable[[], None]] | None = None  # called when the call finishes
         self.sender_task: asyncio.Task[None] | None = None  # the task that sends what the caller's iterator yields
 
     @property
@@ -216,9 +210,7 @@ class Stream(ABC):
                 log.exception("request serializer failed", method=self.method.path)
                 self.reset_and_end(Code.INTERNAL, "Exception serializing request!")
                 return None
-        if self.request_encoding == IDENTITY:
-            return framing.frame(request)
-        return framing.compressed_frame(request, self.request_encoding)
+        return framing.frame(request)
 
     async def write(self, request: Any) -> None:
         """Send a request, and wait while the stream's send queue is full. Raises the call's error if it has failed."""
@@ -356,11 +348,6 @@ class Stream(ABC):
         if self.header_waiters is not None:
             _resolve_all(self.header_waiters)
         self.wake()
-        callbacks = self.callbacks
-        if callbacks is not None:
-            self.callbacks = None
-            for callback in callbacks:
-                callback()
 
     def _stop_transfer(self) -> None:
         """Stop the deadline and the request iterator, since nothing more is sent or received."""

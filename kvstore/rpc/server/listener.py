@@ -72,7 +72,6 @@ class Server:
         self._tls: dict[ServerTls, LiveTls] = {}  # by settings: the loaded TLS files, which are reloaded on change
         self._tls_reload_tasks: list[asyncio.Task[NoReturn]] = []
         self._poll_timer: asyncio.TimerHandle | None = None
-        self._stopped: asyncio.Future[None] = self._loop.create_future()
 
     # grpc.aio.Server
 
@@ -97,9 +96,6 @@ class Server:
         Despite the name, the port uses TLS if the server's options enable it, so callers need to know only the address.
         """
         return self.add_port(address, None if address in self._plain else self._options.tls)
-
-    def add_secure_port(self, address: str, credentials: ServerTls) -> int:
-        return self.add_port(address, credentials)
 
     async def start(self) -> None:
         handshake_timeout = self._options.handshake_timeout_ms / 1000
@@ -126,13 +122,6 @@ class Server:
         shared.deadlines.close()
         if self._relays is not None:
             await self._relays.stop()
-        if not self._stopped.done():
-            self._stopped.set_result(None)
-
-    async def wait_for_termination(self, timeout: float | None = None) -> bool:
-        """Wait until the server has stopped. Return True if the timeout expired first."""
-        done, _ = await asyncio.wait([self._stopped], timeout=timeout)
-        return not done
 
     # For native.py
 

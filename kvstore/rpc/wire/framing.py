@@ -41,12 +41,6 @@ def is_one_message(data: bytes, bytes_max: int) -> bool:
     return data.startswith(b"\0\0\0") and data[3] * 256 + data[4] == size
 
 
-def compressed_frame(message: bytes, encoding: str) -> bytes:
-    deflater = zlib.compressobj(wbits=_WBITS[encoding])
-    packed = deflater.compress(message) + deflater.flush()
-    return b"\1" + len(packed).to_bytes(4, "big") + packed
-
-
 def too_large(size: int, bytes_max: int) -> KvError:
     return KvError(Code.RESOURCE_EXHAUSTED, f"grpc: received message larger than max ({size} vs. {bytes_max})")
 

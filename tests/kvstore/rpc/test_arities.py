@@ -10,7 +10,6 @@ import grpc.aio
 import pytest
 
 from tests.kvstore.rpc.ends import EOF, SECONDS, Ends, echo, error_of, method, own, soon, status_of
-from tests.support.waiting import until
 
 SIZES = [0, 1, 5, 16 * 1024 - 5, 16 * 1024, 64 * 1024, 64 * 1024 + 1]
 
@@ -118,31 +117,24 @@ async def test_bidirectional_stream_responds_to_each_request_immediately(ends: E
     assert await call.code() is grpc.StatusCode.OK
 
 
-async def test_handler_can_use_context_read_and_write(ends: Ends) -> None:
+async def test_handler_can_use_context_write(ends: Ends) -> None:
     """These handlers are plain coroutines, not async generators."""
 
-    async def sums(_: Any, context: Any) -> None:
+    async def sums(requests: Any, context: Any) -> None:
         total = 0
-        while (message := await context.read()) is not EOF:
+        async for message in requests:
             total += int(message)
             await context.write(b"%d" % total)
         await context.write(b"end")
-
-    async def total(_: Any, context: Any) -> bytes:
-        numbers = []
-        while (message := await context.read()) is not EOF:
-            numbers.append(int(message))
-        return b"%d" % sum(numbers)
 
     async def countdown(request: bytes, context: Any) -> None:
         for number in range(int(request), 0, -1):
             await context.write(b"%d" % number)
 
-    channel = await ends.connect(stream_stream=sums, stream_unary=total, unary_stream=countdown)
+    channel = await ends.connect(stream_stream=sums, unary_stream=countdown)
     messages = [b"1", b"2", b"3"]
     got = [message async for message in method(channel, "stream_stream")(iter(messages))]
     assert got == [b"1", b"3", b"6", b"end"]
-    assert await method(channel, "stream_unary")(iter(messages)) == b"6"
     assert [message async for message in method(channel, "unary_stream")(b"3")] == [b"3", b"2", b"1"]
 
 
@@ -285,24 +277,3 @@ async def test_calls_of_one_connection_do_not_wait_for_each_other(ends: Ends) ->
     for number in range(20):
         assert await method(channel, "unary_unary")(b"%d" % number, timeout=SECONDS) == b"%d" % number
     stuck.cancel()
-
-
-async def test_wait_for_connection_returns_for_unary_and_streaming_calls(ends: Ends) -> None:
-    channel = await ends.connect(unary_unary=echo, stream_stream=each_twice)
-    call = method(channel, "stream_stream")()
-    await soon(call.wait_for_connection())
-    call.cancel()
-    unary = method(channel, "unary_unary")(b"a")
-    await soon(unary.wait_for_connection())
-    assert await unary == b"a"
-
-
-async def test_done_callback_runs_whether_added_before_or_after_completion(ends: Ends) -> None:
-    channel = await ends.connect(unary_unary=echo)
-    done: list[Any] = []
-    call = method(channel, "unary_unary")(b"a")
-    call.add_done_callback(done.append)
-    await call
-    await until(lambda: done == [call])
-    call.add_done_callback(done.append)
-    await until(lambda: done == [call, call])

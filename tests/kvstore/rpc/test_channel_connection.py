@@ -325,7 +325,7 @@ async def test_a_connection_whose_window_has_shrunk_is_replaced() -> None:
 async def test_blocked_writer_is_released_when_its_call_is_cancelled() -> None:
     async with scripted(silent, window=1000) as server, Channel(server.target, FAST) as channel:
         call = channel.stream_stream("/x")()
-        await call.wait_for_connection()
+        await channel.channel_ready()
         # The scripted server stops reading, so it sends no window updates.
         server.peers[0].transport.pause_reading()
         written = 0

@@ -154,22 +154,6 @@ async def test_calls_unprocessed_at_goaway_are_retried_unless_they_have_streamed
         assert len(server.peers) == 2
 
 
-async def test_done_callback_of_an_unprocessed_call_can_cancel_another_call() -> None:
-    loop_errors: list[object] = []
-    asyncio.get_running_loop().set_exception_handler(lambda _, context: loop_errors.append(context))
-    async with scripted(silent) as server, Channel(server.target, FAST) as channel:
-        first, second = (channel.stream_stream(path)() for path in ("/a", "/b"))
-        for call in (first, second):
-            await call.write(b"kept nowhere")
-        first.add_done_callback(lambda _: second.cancel())
-        await server.until(lambda: len(server.peers[0].saw(nghttp2.DataReceived)) == 2)
-        server.peers[0].connection.send_goaway(0, last_stream_id=0)
-        server.peers[0].flush()
-        assert (await first.code(), await second.code()) == (S.UNAVAILABLE, S.CANCELLED)
-        await server.peers[0].lost.wait()
-    assert not loop_errors
-
-
 async def test_refused_stream_is_retried_once() -> None:
     refusals = []
 

@@ -165,14 +165,6 @@ async def test_open_calls_are_cancelled_when_the_grace_period_expires(ends: Ends
     await soon(server.stop(None))
 
 
-async def test_wait_for_termination_returns_on_stop_or_timeout(ends: Ends) -> None:
-    server = await ends.serve(unary_unary=echo)
-    assert await server.wait_for_termination(0.01), "it still runs when the time is over"
-    waiting = asyncio.ensure_future(server.wait_for_termination())
-    await server.stop(None)
-    await soon(waiting)
-
-
 @pytest.mark.also_tls
 async def test_closing_a_channel_cancels_its_open_calls(ends: Ends) -> None:
     gate = Gate()
@@ -302,6 +294,8 @@ async def test_keepalive_detects_a_server_that_stops_responding(ends: Ends) -> N
 @pytest.mark.parametrize("compression", [grpc.Compression.Gzip, grpc.Compression.Deflate], ids=str)
 async def test_compressed_requests_are_accepted(ends: Ends, compression: grpc.Compression) -> None:
     """Clients may compress their requests. The server decides whether to compress its responses."""
+    if ends.pair.client != GRPCIO:
+        pytest.skip("the native client does not compress")
     channel = await ends.connect(unary_unary=echo, stream_stream=_chat)
     message = b"compressible " * 10_000
     call = method(channel, "unary_unary")(message, compression=compression)

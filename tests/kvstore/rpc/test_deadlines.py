@@ -30,9 +30,7 @@ class Witness:
     def __init__(self) -> None:
         self.began = 0
         self.cancelled = 0
-        self.contexts: list[Any] = []
         self.remaining: list[float | None] = []
-        self.callbacks: list[Any] = []
 
     async def unary(self, _: Any, context: Any) -> bytes:
         await self._wait(context)
@@ -53,9 +51,7 @@ class Witness:
 
     async def _wait(self, context: Any) -> None:
         self.began += 1
-        self.contexts.append(context)
         self.remaining.append(context.time_remaining())
-        context.add_done_callback(self.callbacks.append)
         try:
             await asyncio.Event().wait()
         except asyncio.CancelledError:
@@ -105,7 +101,6 @@ async def test_expired_deadline_fails_the_call_and_cancels_its_handler(ends: End
     await until(lambda: witness.cancelled == 1)
     if arity != "stream_unary":
         assert 0 <= witness.remaining[0] <= timeout * 1.02 + 0.05
-        await until(lambda: witness.callbacks == witness.contexts)
 
 
 async def test_call_with_a_past_deadline_fails(ends: Ends) -> None:
@@ -127,10 +122,7 @@ async def test_handler_sees_the_remaining_time_of_its_call(ends: Ends) -> None:
     timeouts = [29.25, 100, 1e4, 1e6, None]
     began = time.monotonic()
     for timeout in timeouts:
-        call = method(channel, "unary_unary")(b"", timeout=timeout)
-        remaining = call.time_remaining()
-        assert (remaining is None) == (timeout is None)
-        await call
+        await method(channel, "unary_unary")(b"", timeout=timeout)
     for timeout, remaining in zip(timeouts, seen, strict=True):
         if timeout is None:
             assert remaining is None
@@ -152,8 +144,6 @@ async def test_client_cancellation_cancels_the_handler(ends: Ends) -> None:
     channel = await ends.connect(**witness.behaviours())
     call = method(channel, "unary_unary")(b"")
     await until(lambda: witness.began == 1)
-    assert not witness.contexts[0].cancelled()
-    assert not witness.contexts[0].done()
     assert call.cancel()
     assert call.cancelled()
     assert call.done()
@@ -162,7 +152,6 @@ async def test_client_cancellation_cancels_the_handler(ends: Ends) -> None:
         await call
     assert (await call.code(), await call.details()) == (Code.CANCELLED, "Locally cancelled by application!")
     await until(lambda: witness.cancelled == 1)
-    await until(lambda: witness.callbacks == [witness.contexts[0]])
 
 
 async def test_call_of_each_arity_can_be_cancelled(ends: Ends) -> None:

@@ -21,6 +21,4 @@ def auth_context(transport: asyncio.Transport | None) -> dict[str, list[bytes]]:
         for name, value in entry:
             if name == "commonName":
                 properties.setdefault("x509_common_name", []).append(value.encode())
-    for _, value in certificate.get("subjectAltName", ()):
-        properties.setdefault("x509_subject_alternative_name", []).append(value.encode())
     return properties

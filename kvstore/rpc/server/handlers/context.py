@@ -1,6 +1,6 @@
 """The `context` that the native server passes to a handler such as `async def Status(self, request, context)`.
 
-It has the methods of grpc.aio's ServicerContext, so that a handler runs unchanged on either server.
+It has a subset of the methods of grpc.aio's ServicerContext, so that a handler runs unchanged on either server.
 """
 
 import asyncio
@@ -52,17 +52,6 @@ class ServicerContext:
     def peer(self) -> str:
         return self._stream.session.peer
 
-    def peer_identities(self) -> Iterable[bytes] | None:
-        key = self.peer_identity_key()
-        return None if key is None else self.auth_context()[key]
-
-    def peer_identity_key(self) -> str | None:
-        properties = self.auth_context()
-        for key in ("x509_subject_alternative_name", "x509_common_name"):
-            if key in properties:
-                return key
-        return None
-
     def auth_context(self) -> Mapping[str, Iterable[bytes]]:
         return auth_context(self._stream.session.transport)
 
@@ -72,23 +61,7 @@ class ServicerContext:
             return None
         return max(0.0, deadline - asyncio.get_running_loop().time())
 
-    def cancelled(self) -> bool:
-        return self._stream.is_closed
-
-    def done(self) -> bool:
-        return self._stream.is_ended
-
-    def is_active(self) -> bool:
-        return not self._stream.is_ended
-
-    def add_done_callback(self, callback: Callable[["ServicerContext"], None]) -> None:
-        self._stream.done_callbacks.append(lambda: callback(self))
-
     # Messages
-
-    async def read(self) -> Any:
-        self._check_active()
-        return await self._stream.inbox.read()
 
     async def write(self, message: Any) -> None:
         self._check_active()
@@ -105,9 +78,6 @@ class ServicerContext:
     def set_trailing_metadata(self, trailing_metadata: Any) -> None:
         self.trailers = metadata.encode(trailing_metadata)
 
-    def trailing_metadata(self) -> metadata.Metadata:
-        return metadata.decode(self.trailers)
-
     def set_code(self, code: Any) -> None:
         self._code = code
 
@@ -116,15 +86,6 @@ class ServicerContext:
 
     def code(self) -> Any:
         return Code.OK.value if self._code is None else self._code
-
-    def details(self) -> str:
-        return self._details
-
-    def set_compression(self, compression: Any) -> None:
-        """Do nothing. Responses are never compressed, and a client cannot require compression."""
-
-    def disable_next_message_compression(self) -> None:
-        """Do nothing, since responses are never compressed."""
 
     async def abort(self, code: Any, details: str = "", trailing_metadata: Any = ()) -> NoReturn:
         """Send the status immediately and raise AbortError, which the handler must not catch."""
@@ -140,9 +101,6 @@ class ServicerContext:
             self._code = grpc.StatusCode.UNKNOWN  # an abort is never a success, whatever its code says
         self._stream.finish(self.error(), self.trailers)
         raise grpc.aio.AbortError("Locally aborted.")
-
-    async def abort_with_status(self, status: Any) -> NoReturn:
-        await self.abort(status.code, status.details, status.trailing_metadata)
 
     def error(self) -> KvError | None:
         """Return the status that the handler has set, or None for OK."""

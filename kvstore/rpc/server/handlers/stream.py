@@ -50,7 +50,6 @@ class HandlerStream(ServerStream):
         self.has_sent_headers = False
         self.is_closed = False  # the HTTP/2 stream is closed, so nothing more can be sent
         self.is_ended = False  # the call is over: its status is queued, or the stream has closed without one
-        self.done_callbacks: list[Callable[[], None]] = []
         self._stream_id = stream_id
         self._deframer = Deframer(message_bytes_max, head.encoding)
         self._serialize = handler.response_serializer
@@ -181,14 +180,10 @@ class HandlerStream(ServerStream):
             self._task.cancel()
 
     def _mark_ended(self) -> None:
-        """Release the call's deadline and buffers, and run its done callbacks."""
+        """Release the call's deadline and buffers."""
         self.is_ended = True
         shared = self.session.shared
         shared.calls_open -= 1
         shared.deadlines.remove(self, self._deadline_bucket)
         self.inbox.unread.clear()
         self._deframer.discard()
-        done_callbacks = self.done_callbacks
-        self.done_callbacks = []
-        for callback in done_callbacks:
-            callback()
