@@ -43,13 +43,13 @@ from pathlib import Path
 from typing import Any, Final, final
 
 from raft.config import Config
-from raft.core import describe
 from raft.core.ports import Tracer
 from raft.errors import RaftError
 from raft.messages import Message, ReadIndex, ReadIndexResponse
 from raft.ready import Ready
 from raft.testing.cluster import Cluster
 from raft.types import Configuration, ConfigurationChange, EntryKind, NodeId, Role, Term
+from tests.raft import describe
 
 RULE: Final = "----"
 _SWITCHES: Final = {"yes": True, "no": False}

@@ -1,21 +1,12 @@
-"""Tests that the three tracers report the same facts."""
+"""Tests the lines of a trace."""
 
 import json
 
-from raft.trace import JsonlTracer, ListTracer, LogTracer
+from raft.trace import JsonlTracer
 
 
-def test_each_tracer_reports_node_term_and_fact() -> None:
+def test_a_line_has_time_node_term_and_fact() -> None:
     lines: list[str] = []
-    logged: list[tuple[str, str, int]] = []
-
-    def log(event: str, *, node: str, term: int) -> None:
-        logged.append((event, node, term))
-
-    listed = ListTracer()
-    for tracer in (listed, LogTracer(log), JsonlTracer(lines.append, lambda: 17)):
-        tracer.emit(0xAB, 3, "became leader")
-    assert listed.lines == ["nab t3 became leader"]
-    assert logged == [("became leader", "ab", 3)]
+    JsonlTracer(lines.append, lambda: 17).emit(0xAB, 3, "became leader")
     assert [json.loads(line) for line in lines] == [{"ns": 17, "node": "ab", "term": 3, "fact": "became leader"}]
     assert lines[0].endswith("}\n")

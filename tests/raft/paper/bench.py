@@ -4,12 +4,12 @@ from typing import TypeVar
 
 from raft.config import Config
 from raft.core import election, invariants
+from raft.core.ports import Tracer
 from raft.core.raw_node import RawNode
 from raft.messages import AppendEntriesResponse, HeartbeatResponse, Message, RequestVoteResponse
 from raft.ready import Ready
 from raft.storage.memory import MemoryStorage
 from raft.testing.cluster import SplitMixRng
-from raft.trace import ListTracer
 from raft.types import Configuration, Entry, HardState, Index, NodeId, Role, Term
 
 M = TypeVar("M")
@@ -19,6 +19,14 @@ def positions(text: str) -> list[Entry]:
     """Parse entries written as index@term, such as "1@1 2@1 3@2"."""
     pairs = [word.split("@") for word in text.split()]
     return [Entry(int(index), int(term), b"%d" % int(index)) for index, term in pairs]
+
+
+class ListTracer(Tracer):
+    def __init__(self) -> None:
+        self.lines: list[str] = []
+
+    def emit(self, node_id: NodeId, term: Term, fact: str) -> None:
+        self.lines.append(fact)
 
 
 class Bench:

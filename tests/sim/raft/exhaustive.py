@@ -18,12 +18,13 @@ from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple, final
 
 from raft.config import Config
-from raft.core import describe, invariants
+from raft.core import invariants
 from raft.core.ports import Rng
 from raft.core.raw_node import RawNode
 from raft.messages import Message, RequestVote, RequestVoteResponse
 from raft.storage.memory import MemoryStorage
 from raft.types import Configuration, Entry, Index, NodeId, Role, Term
+from tests.raft import describe
 
 NODES: Final = (1, 2, 3)
 _MAJORITY: Final = 2

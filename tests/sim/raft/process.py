@@ -18,7 +18,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final, final
 
-from raft.core import describe, invariants, reads
+from raft.core import invariants, reads
 from raft.core.invariants import Moment
 from raft.core.raw_node import RawNode
 from raft.errors import ProposalDropped, StorageError, TooManyProposals
@@ -35,6 +35,7 @@ from raft.types import (
     NodeId,
     Role,
 )
+from tests.raft import describe
 from tests.sim.raft.disk import Incoming, SimDisk, make_disk
 from tests.sim.raft.environment import PROPOSAL_BYTES_MAX, Environment
 from tests.sim.raft.history import Operation

@@ -7,12 +7,12 @@ cluster must agree. Any exception counts as a violation, not only an AssertionEr
 
 from typing import Final, final
 
-from raft.core import describe
 from raft.core.membership import decode_configuration
 from raft.core.ports import Tracer
 from raft.core.raw_node import RawNode
 from raft.messages import Message
 from raft.types import NO_NODE, Configuration, Index, NodeId, Role, Term
+from tests.raft import describe
 from tests.sim.raft.checker import is_quorum
 from tests.sim.raft.environment import Environment
 from tests.sim.raft.history import READ, WRITE, Operation
