@@ -74,13 +74,13 @@ class Gossip:
         self._next_probe_at = now + self.config.probe_interval * random_below(_JITTER_STEPS) / _JITTER_STEPS
         self._next_spread_at = now
 
-    def set_members(self, now: float, members: Iterable[int]) -> None:
+    def set_members(self, members: Iterable[int]) -> None:
         """Set the members of the cluster. Messages from any other sender are ignored."""
         others = set(members) - {self.member_id}
         for member in self.records.keys() - others:
             self.view.remove(member)
         for member in sorted(others - self.records.keys()):
-            self.records[member] = Record(now)
+            self.records[member] = Record()
             position = self._random_below(len(self._probe_order) + 1)
             self._probe_order.insert(position, member)
         self._others = sorted(others)

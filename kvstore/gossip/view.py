@@ -19,17 +19,8 @@ from kvstore.gossip.messages import Kind, Message, State, Update
 class Record:
     """What this member knows about another member."""
 
-    since: float  # time at which the member was last declared dead or came back to life
     state: State = State.ALIVE  # a member counts as alive until it is suspected
     incarnation: int = 0  # 0 until an update about the member has arrived
-
-    def apply(self, now: float, update: Update) -> None:
-        was_dead = self.state is State.DEAD
-        is_dead = update.state is State.DEAD
-        if is_dead != was_dead:
-            self.since = now
-        self.state = update.state
-        self.incarnation = update.incarnation
 
 
 @dataclass(slots=True)
@@ -119,7 +110,8 @@ class ClusterView:
     def _apply(self, now: float, update: Update, record: Record) -> None:
         old_state = record.state
         is_first_update = record.incarnation == 0
-        record.apply(now, update)
+        record.state = update.state
+        record.incarnation = update.incarnation
 
         self._suspicions.pop(update.member, None)
         if update.state is State.SUSPECT:

@@ -18,7 +18,7 @@ from raft.messages import (
     RequestVote,
     RequestVoteResponse,
 )
-from raft.types import Configuration, Entry, EntryKind, NodeId, Role
+from raft.types import Entry, EntryKind, Role
 
 __all__ = ["ROLES", "STATES", "body", "configuration", "entries", "message", "node"]
 
@@ -29,7 +29,6 @@ ROLES = {
     Role.LEADER: "leader",
 }
 STATES = {ProgressState.PROBE: "probe", ProgressState.REPLICATE: "replicate", ProgressState.SNAPSHOT: "snapshot"}
-
 
 
 def entry(value: Entry) -> str:
@@ -43,8 +42,6 @@ def entries(values: list[Entry]) -> str:
     if len(values) > 4:
         return f"[{entry(values[0])} .. {entry(values[-1])}]"
     return "[" + ", ".join([entry(value) for value in values]) + "]"
-
-
 
 
 def message(m: Message) -> str:

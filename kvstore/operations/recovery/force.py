@@ -98,7 +98,7 @@ async def _force(config: ServerConfig, identity: Identity) -> None:
     # Mark the member as `joined`, so that later starts do not check its id against --initial-cluster.
     write_identity(path, replace(identity, joined=True, boot=unused_boot(identity.boot)))
     folders.switch_to(copy.index)
-    _report(path, outcome)
+    _report(outcome)
 
 
 async def _copy_store(path: Path, folders: StateFolders) -> _StoreCopy:
@@ -180,7 +180,7 @@ def _refuse_repeated_force(path: Path) -> None:
         )
 
 
-def _report(path: Path, outcome: _Outcome) -> None:
+def _report(outcome: _Outcome) -> None:
     """Tell the operator what has been done, and what may have been lost."""
     own, former_members, notes = outcome
     log.info(

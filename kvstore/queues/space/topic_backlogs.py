@@ -51,7 +51,6 @@ class TopicBacklogs:
     """Measures the backlogs under the prefixes of quotas. It remembers sizes, so that each message is read once."""
 
     def __init__(self, replica: Replica, tasks: Tasks) -> None:
-        self._replica = replica
         self._tasks = tasks
         self._store = replica.store
         self._tally = Tally()  # the running totals of each topic's messages

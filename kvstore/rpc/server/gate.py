@@ -45,8 +45,6 @@ from kvstore.rpc.server.rate_limits import Sender
 from kvstore.rpc.server.rules import Rules, Sampler
 from kvstore.rpc.server.stream_lifetime import HandlerWithCleanup, RefusedHandler, send_heartbeats
 
-__all__ = ["CallAdmission", "Gate", "Rules", "StreamAdmission", "handle"]
-
 log = structlog.get_logger(__name__)
 
 

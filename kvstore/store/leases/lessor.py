@@ -24,7 +24,6 @@ from kvstore.store.leases.wheel import Lease
 from kvstore.store.state.mvcc.leases import LeaseChange, LeaseRow
 
 RETRY_SECONDS: Final = 3.0  # the delay before a failed revocation is proposed again
-BYTES_PER_LEASE: Final = 200  # measured; includes the object, its fields, and its table and timer wheel entries
 
 GONE: Final = 0  # the TTL that a keep-alive reports, as in etcd, if its lease does not exist
 # `renew` returns one of these instead of a TTL if the keep-alive has to wait.
@@ -129,11 +128,6 @@ class Lessor:
 
     def __contains__(self, id_: int) -> bool:
         return id_ in self._leases
-
-    @property
-    def size_bytes(self) -> int:
-        """Roughly the memory that the leases take."""
-        return BYTES_PER_LEASE * len(self._leases)
 
     def ids(self) -> list[int]:
         """Return the lease ids. The leader sorts them by expiry, as etcd does. A follower sorts them by id."""

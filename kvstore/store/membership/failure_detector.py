@@ -78,7 +78,7 @@ class FailureDetector:
         members = {member.id for member in self._peers.table() if member.name}
         members.discard(self._replica.member_id)
         if members != self._gossip.records.keys():
-            self._gossip.set_members(self._replica.now(), members)
+            self._gossip.set_members(members)
 
     def _send(self, messages: list[Message]) -> None:
         for message in messages:

@@ -60,10 +60,6 @@ class Membership:
 
     # On any member
 
-    def is_healthy(self) -> bool:
-        """Whether enough voters have been connected for long enough that a member can be added."""
-        return self._checks.has_enough_connected_to_add()
-
     def check_quorum(self, is_learner: bool) -> None:
         """Call this before requesting an addition. Raises KvError.
 

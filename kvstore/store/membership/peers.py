@@ -120,16 +120,13 @@ class Peers:
     @property
     def is_learner(self) -> bool:
         # `own` would be None until this member has applied its own addition.
-        own = self.known_member(self._replica.member_id)
+        own = self._lists.known.get(self._replica.member_id)
         return own is not None and own.is_learner
 
     @property
     def is_new(self) -> bool:
         """Whether this member has not yet applied the entry that added it. It may then lack all keys and users."""
         return not self._replica.published.is_set() and self.own is None
-
-    def known_member(self, node_id: NodeId) -> MemberRecord | None:
-        return self._lists.known.get(node_id)
 
     def name_of(self, node_id: NodeId) -> str:
         return self._lists.name_of(node_id)

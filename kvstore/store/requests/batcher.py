@@ -16,8 +16,6 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final, final
 
-import structlog
-
 from kvstore.common.failpoints import fail
 from kvstore.errors import Code, KvError
 from kvstore.store.requests.forwarded_requests import ForwardedRequests
@@ -30,8 +28,6 @@ from raft.errors import RaftError
 from raft.proposals import ProposalSource
 from raft.round_trip import in_flight_max
 from raft.types import NodeId, Term
-
-log = structlog.get_logger(__name__)
 
 ENTRY_BYTES_MAX: Final = 512 * 1024  # maximum size of a log entry; members append and apply whole entries
 # While one entry is in flight, a second is proposed as soon as this many bytes are queued. A third or later entry is

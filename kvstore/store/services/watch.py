@@ -62,7 +62,7 @@ class WatchService:
 
     def _open(self, on_denied: OnDenied, stream: Stream) -> "WatchHandler":
         watches = self._hub.open_stream(stream)
-        handler = WatchHandler(stream, watches, self._closed, on_denied, self._replica, self._auth, self._user_quotas)
+        handler = WatchHandler(stream, watches, self._closed, on_denied, self._auth, self._user_quotas)
         self._handlers[handler] = None
         return handler
 
@@ -106,7 +106,6 @@ class WatchHandler:
         watches: WatchStream,
         on_closed: "Callable[[WatchHandler], None]",
         on_denied: OnDenied,
-        replica: Replica,
         auth: Auth,
         user_quotas: UserQuotas,
     ) -> None:
@@ -114,7 +113,6 @@ class WatchHandler:
         self.user = ""  # the user of the watches; without authentication, there is none
         self.watchers = watches.watchers
         self._on_denied = on_denied
-        self._replica = replica
         self._auth = auth
         self._user_quotas = user_quotas
         self._watches = watches

@@ -12,7 +12,7 @@ from kvstore.gossip.messages import Kind, Message, State, Update
 def member(size: int = 5) -> Gossip:
     """Return the gossip state of member 1, which has not heard from any peer yet."""
     node = Gossip(1, 100, lambda bound: 0, 0.0)
-    node.set_members(0.0, range(1, size + 1))
+    node.set_members(range(1, size + 1))
     return node
 
 
@@ -29,7 +29,7 @@ def test_update_about_an_older_incarnation_is_ignored() -> None:
     node.receive(0.0, news(Update(3, State.ALIVE, 7, 3)))  # only a newer incarnation can refute DEAD
     assert node.records[3].state is State.DEAD
     node.receive(9.0, news(sender=3, incarnation=8))
-    assert (node.records[3].state, node.records[3].since) == (State.ALIVE, 9.0)
+    assert node.records[3].state is State.ALIVE
 
 
 def test_suspected_member_refutes_with_a_new_incarnation() -> None:
@@ -52,7 +52,7 @@ def test_suspicion_times_out_sooner_with_more_confirmations(accusers: int, secon
     node = member(8)
     for accuser in range(2, 2 + accusers):
         node.receive(0.0, news(Update(8, State.SUSPECT, 7, accuser)))
-    node.set_members(0.0, range(1, 9))
+    node.set_members(range(1, 9))
     ends = next(now for now in count() if node.tick(now) is not None and node.records[8].state is State.DEAD)
     assert abs(ends - seconds) <= 1
 

@@ -217,7 +217,7 @@ def test_connection_is_handed_over_with_the_bytes_already_read(
             post = b"POST /x HTTP/1.1\r\nhost: a\r\ncontent-length: %d\r\n\r\n" % len(body) + body
             for request, expected in ((GET, b""), (post, body), (GET, b"")):  # all on the same connection
                 assert await ask(reader, writer, request) == (200, expected)
-            assert opened.handover.connections == 1
+            assert len(opened.handover.slots.open) == 1
             writer.close()
 
     run(test())
@@ -232,7 +232,7 @@ def test_protocol_is_detected_when_the_first_bytes_arrive_one_by_one(run: Callab
                 await writer.drain()
             writer.write(PREFACE[15:])
             assert await reader.readexactly(2) == b"h2"
-            assert opened.handover.connections == 0
+            assert len(opened.handover.slots.open) == 0
             writer.close()
             reader, writer = await opened.connect()
             writer.write(b"P")
@@ -381,7 +381,7 @@ def test_connection_beyond_the_limit_serves_one_get_and_refuses_the_rest(
                 await gone(reader)
                 writer.close()
             kept[0][1].close()
-            await until(lambda: opened.handover.connections == 1)
+            await until(lambda: len(opened.handover.slots.open) == 1)
             reader, writer = await opened.connect()
             assert (await ask(reader, writer, POST))[0] == 200
             for _, open_writer in (*kept, (reader, writer)):

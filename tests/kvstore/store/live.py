@@ -219,7 +219,7 @@ class Live:
             found[:] = [member for member in self.running if member.leads]
             known = {member.server.replica.leader_id for member in self.running}
             agreed = len(found) == 1 and known == {found[0].id}
-            return agreed and (not healthy or found[0].server.membership.is_healthy())
+            return agreed and (not healthy or found[0].server.membership._checks.has_enough_connected_to_add())
 
         await until(agreed, "one healthy leader")
         return found[0]

@@ -46,7 +46,7 @@ class World:
     def start(self, member: int) -> None:
         self.boots[member] += 1
         node = Gossip(member, self.boots[member] * BOOT, self.chance.below, self.now, self.config)
-        node.set_members(self.now, self.members)
+        node.set_members(self.members)
         node.on_change = lambda other, before, state: self._changed(member, other, state)
         self.up[member] = node
         self.clock.after(self.rng.below(TICK), self._tick, node)
@@ -59,7 +59,7 @@ class World:
         self.members.remove(member)
         for node in self.up.values():
             if node.member_id != member:
-                node.set_members(self.now, self.members)
+                node.set_members(self.members)
 
     def run(self, seconds: float) -> None:
         self.clock.run(self.clock.now + round(seconds * SECOND))

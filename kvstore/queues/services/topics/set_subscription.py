@@ -13,7 +13,6 @@ from kvstore.errors import KvError
 from kvstore.pb import tasks_pb2 as pb
 from kvstore.pb.tasks_pb2 import Subscription, TaskCommand
 from kvstore.queues.services.tasks.checks import bad_request
-from kvstore.queues.services.tasks.service import TaskService
 from kvstore.queues.services.topics.catalog import Catalog
 from kvstore.queues.services.topics.definitions import normalize
 from kvstore.queues.services.topics.start_position import resolve_start
@@ -35,11 +34,10 @@ from kvstore.store.state.applier import AppliedResult
 
 @final
 class SubscriptionSetter:
-    def __init__(self, replica: Replica, auth: Auth, tasks: Tasks, service: TaskService, catalog: Catalog) -> None:
+    def __init__(self, replica: Replica, auth: Auth, tasks: Tasks, catalog: Catalog) -> None:
         self._replica = replica
         self._auth = auth
         self._tasks = tasks
-        self._service = service
         self._catalog = catalog
 
     async def set_ordered(self, call: Call, request: pb.TaskSetSubscriptionRequest) -> None:

@@ -69,7 +69,7 @@ class SubscriptionService:
         self._tasks = tasks
         self._service = service
         self._catalog = Catalog(replica, auth, tasks)
-        self._setter = SubscriptionSetter(replica, auth, tasks, service, self._catalog)
+        self._setter = SubscriptionSetter(replica, auth, tasks, self._catalog)
         self._lag = LagMeter(replica, tasks)
 
     def register(self, rpc: RpcServer) -> None:

@@ -58,10 +58,6 @@ class Http1Handover:
         self._config.load()
         self._loop = asyncio.get_running_loop()
 
-    @property
-    def connections(self) -> int:
-        return len(self.slots.open)
-
     def _update_date(self) -> None:
         self._state.default_headers = [(b"date", formatdate(usegmt=True).encode())]
 

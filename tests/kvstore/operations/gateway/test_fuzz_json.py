@@ -14,8 +14,9 @@ from hypothesis import strategies as st
 from kvstore.operations.gateway.json.routes import ROUTES
 from kvstore.operations.gateway.json.rpc import Gateway
 from kvstore.rpc.server.base import Call, Stream
-from kvstore.rpc.server.gate import Gate, Rules
+from kvstore.rpc.server.gate import Gate
 from kvstore.rpc.server.local import LocalMethods
+from kvstore.rpc.server.rules import Rules
 from tests.support.seed import tries_all
 
 LIMIT = 4000

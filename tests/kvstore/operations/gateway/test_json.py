@@ -22,9 +22,10 @@ from kvstore.operations.gateway.json.routes import ROUTES
 from kvstore.operations.gateway.json.rpc import Gateway
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.rpc.server.base import Call, Stream
-from kvstore.rpc.server.gate import Gate, Rules
+from kvstore.rpc.server.gate import Gate
 from kvstore.rpc.server.http1 import Http1Handover, Http1Limits, Http1Listener
 from kvstore.rpc.server.local import LocalMethods
+from kvstore.rpc.server.rules import Rules
 from tests.kvstore.operations.gateway.json_client import SECONDS, begin, line, post
 from tests.support.waiting import until
 from tests.support.websocket import WebSocket

@@ -215,4 +215,3 @@ async def test_a_restart_reads_all_leases(tmp_path: Path) -> None:
     state.close()
     async with RunningMember(tmp_path / "state") as member:
         assert len(member.server.leases.lessor) == 5000
-        assert member.server.leases.lessor.size_bytes > 0
