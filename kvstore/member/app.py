@@ -25,7 +25,7 @@ from kvstore.member.opening import open_server
 from kvstore.member.self_signed import make_certificates
 from kvstore.member.serving import ServingMember
 from kvstore.member.tls import reload_certificates
-from kvstore.operations.loop_lag import LoopLag, wants_lag
+from kvstore.operations.loop_lag import LoopLag
 from kvstore.settings.config import ServerConfig
 from kvstore.store.data.directory import BootstrapError
 
@@ -106,8 +106,7 @@ async def _open_serve_and_close(
     config: ServerConfig, stopping: asyncio.Event, ready: Callable[[], None], die: OnFatal
 ) -> bool:
     """Run the member once. Return whether it stopped because its state needs repair."""
-    measures_lag = wants_lag() or config.admin_socket is not None
-    lag_monitor = LoopLag() if measures_lag else None  # measures the delays of the event loop
+    lag_monitor = LoopLag() if config.admin_socket is not None else None  # measures the delays of the event loop
     rpc_implementation = preflight.choose_rpc_implementation(config)
     certificates = None
     if config.cluster_key is not None:

@@ -1,7 +1,6 @@
 """Measures how long the event loop was blocked, for tests and for finding what blocks it.
 
-With DEBUG_LOOP_LAG set, or with an admin socket, a task asks to be woken every few milliseconds and notes how late it
-was. SIGUSR1 logs the worst value since the last report.
+With an admin socket, a task asks to be woken every few milliseconds and notes how late it was.
 
 On a machine with more busy processes than cores, most of the delay comes from the kernel: the thread was ready but had
 no core. Linux counts that waiting time per thread. `late_ms` is the whole delay, `stall_ms` is the delay without it.
@@ -9,15 +8,10 @@ no core. Linux counts that waiting time per thread. `late_ms` is the whole delay
 """
 
 import asyncio
-import os
-import signal
 import time
 from pathlib import Path
 from typing import Final
 
-import structlog
-
-VARIABLE: Final = "DEBUG_LOOP_LAG"
 EVERY_SECONDS: Final = 0.005
 # The fields of this file: nanoseconds on a core, nanoseconds waiting for a core, number of time slices.
 SCHEDSTAT: Final = Path("/proc/thread-self/schedstat")
@@ -30,13 +24,10 @@ class LoopLag:
         self._late = 0.0
         self._stall = 0.0
         self._cpu = 0.0
-        loop = asyncio.get_running_loop()
-        loop.add_signal_handler(signal.SIGUSR1, self.report)
-        self._task = loop.create_task(self._run())
+        self._task = asyncio.create_task(self._run())
 
     def close(self) -> None:
         self._task.cancel()
-        asyncio.get_running_loop().remove_signal_handler(signal.SIGUSR1)
 
     async def _run(self) -> None:
         while True:
@@ -55,14 +46,6 @@ class LoopLag:
         worst = {"stall_ms": self._stall, "late_ms": self._late, "cpu_ms": self._cpu}
         self._late = self._stall = self._cpu = 0.0
         return {name: round(seconds * 1000, 1) for name, seconds in worst.items()}
-
-    def report(self) -> None:
-        """Log the longest delays since the last report."""
-        structlog.get_logger("kvstore").info("loop lag", **self.take())
-
-
-def wants_lag() -> bool:
-    return bool(os.environ.get(VARIABLE))
 
 
 def core_wait_seconds() -> float:

@@ -1,9 +1,6 @@
 """Tests that a very large delete under load deposes no leader and stalls no event loop."""
 
-import json
 import os
-import re
-import signal
 import threading
 import time
 from collections.abc import Callable
@@ -12,7 +9,6 @@ from functools import partial
 import grpc
 import pytest
 
-from kvstore.operations.loop_lag import VARIABLE
 from kvstore.pb import rpc_pb2, rpc_pb2_grpc
 from tests.support.cluster import Cluster, Member
 from tests.support.waiting import wait_for
@@ -91,18 +87,6 @@ class Writers:
             thread.join(30)
 
 
-def report_lag(member: Member) -> dict[str, float]:
-    """Return the member's worst event loop lag since the previous report."""
-    seen = member.log().count("loop lag")
-    member.process.send_signal(signal.SIGUSR1)  # type: ignore[union-attr]
-    wait_for(lambda: member.log().count("loop lag") > seen, f"{member} to report its lag")
-    line = [line for line in member.log().splitlines() if "loop lag" in line][-1]
-    if line.startswith("{"):
-        found = json.loads(line)
-        return {name: found[name] for name in ("stall_ms", "cpu_ms")}
-    return {name: float(value) for name, value in re.findall(r"(stall_ms|cpu_ms)=([\d.]+)", line)}
-
-
 def is_gone(kv: rpc_pb2_grpc.KVStub, keys: int) -> bool:
     """Return whether all keys are deleted. Fail if only some are."""
     left = kv.Range(COUNT, timeout=60).count
@@ -113,7 +97,7 @@ def is_gone(kv: rpc_pb2_grpc.KVStub, keys: int) -> bool:
 @pytest.mark.timeout(500)
 @pytest.mark.parametrize("keys", SIZES)
 def test_big_delete_causes_no_election_and_no_event_loop_stall(make_cluster: Callable[..., Cluster], keys: int) -> None:
-    with make_cluster(3, environment={VARIABLE: "1"}) as cluster:
+    with make_cluster(3, admin=True) as cluster:
         leader = cluster.wait_leader()
         load(cluster, leader, keys)
         kv = cluster.kv(leader)
@@ -123,7 +107,7 @@ def test_big_delete_causes_no_election_and_no_event_loop_stall(make_cluster: Cal
         try:
             wait_for(lambda: writers.done > 100 or writers.errors, "the load to run")
             for member in cluster.members:
-                report_lag(member)  # discard the lag that loading the keys caused
+                member.admin(do="lag")  # discard the lag that loading the keys caused
             start = time.monotonic()
             delete = rpc_pb2.DeleteRangeRequest(key=b"big/", range_end=b"big0")
             deleted = keys
@@ -136,7 +120,7 @@ def test_big_delete_causes_no_election_and_no_event_loop_stall(make_cluster: Cal
             for member in cluster.members:
                 wait_for(partial(is_gone, cluster.kv(member), keys), f"{member} to apply the delete", 120)
             seconds = time.monotonic() - start
-            lags = {member.name: report_lag(member) for member in cluster.members}
+            lags = {member.name: member.admin(do="lag") for member in cluster.members}
         finally:
             writers.stop()
         print(

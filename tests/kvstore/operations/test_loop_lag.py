@@ -3,18 +3,13 @@
 import asyncio
 import time
 
-import pytest
-from structlog.testing import capture_logs
-
-from kvstore.operations.loop_lag import VARIABLE, LoopLag, wants_lag
+from kvstore.operations.loop_lag import LoopLag
 
 
 async def worst(lag: LoopLag) -> dict[str, float]:
     """Return the reported delays in milliseconds, after letting the monitor's task wake up once more."""
     await asyncio.sleep(0.02)
-    with capture_logs() as logs:
-        lag.report()
-    return logs[0]
+    return lag.take()
 
 
 async def test_stall_is_reported_and_reset_after_each_report() -> None:
@@ -39,8 +34,3 @@ async def test_computing_on_the_event_loop_is_reported_as_cpu_time() -> None:
         assert (await worst(lag))["cpu_ms"] >= 60
     finally:
         lag.close()
-
-
-async def test_lag_monitor_is_off_by_default(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.delenv(VARIABLE, raising=False)
-    assert not wants_lag()
