@@ -177,6 +177,8 @@ class Engine:
         """Scan the current rows of [low, high)."""
         options = ReadOptions()
         options.set_iterate_upper_bound(high)  # so that RocksDB does not search deleted rows after the range
+        if low[:1] == schema.EVENT:  # events are scanned once, and would evict the blocks that are read often
+            options.fill_cache(False)  # type: ignore[call-arg]  # the stub lacks it
         return Scan(self, self._db.iter(options), low, high)
 
     def scan_back(self, low: bytes, high: bytes) -> ScanBack:

@@ -6,12 +6,13 @@ The fields (proto/etcdserverpb/rpc.proto): header 1, watch_id 2, created 3, canc
 cancel_reason 6, fragment 7, events 11; Event.prev_kv is 3.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
+from operator import attrgetter
 from typing import Final, NamedTuple, final
 
 from kvstore.pb.rpc_pb2 import WatchCreateRequest
-from kvstore.store.state.mvcc.encoding import field, split_by_size
-from kvstore.store.state.mvcc.events import AppliedEvent, RevisionEvents
+from kvstore.store.state.mvcc.encoding import field, is_delete, split_by_size
+from kvstore.store.state.mvcc.events import RevisionEvents
 from kvstore.store.state.mvcc.history.ttl_records import event_fields, record_of
 from kvstore.store.state.mvcc.store import MvccStore
 from raft.varint import varint
@@ -35,6 +36,9 @@ _ENVELOPE_BYTES: Final = 96  # an upper bound for the size of the header, the wa
 
 Header = Callable[[int], bytes]  # revision -> the encoded field 1
 Encoded = tuple[int, list[bytes]]  # a revision and its events, each as an encoded field
+Change = tuple[bytes, bytes | None]  # an event, and the KeyValue that it has replaced if that is known
+
+change_of: Final = attrgetter("event", "prev")  # turns an AppliedEvent into a Change
 
 
 class Slice(NamedTuple):
@@ -95,22 +99,19 @@ def cancel_reason_field(reason: str) -> bytes:
     return field(b"\x32", reason.encode())
 
 
-def encode_events(store: MvccStore, revision: int, events: list[AppliedEvent], variant: int) -> list[bytes]:
+def encode_events(store: MvccStore, revision: int, changes: Iterable[Change], variant: int) -> list[bytes]:
     """Filter the events according to `variant`, and encode each as a protobuf field."""
+    has_filters = (variant & (NO_PUT | NO_DELETE)) != 0
     adds_ttls = (variant & TTLS) != 0 and store.has_ttl_records()
     fields: list[bytes] = []
-    for event in events:
-        excluding_filter = NO_DELETE if event.is_delete else NO_PUT
-        if variant & excluding_filter:
+    for event, prev in changes:
+        if has_filters and variant & (NO_DELETE if is_delete(event) else NO_PUT):
             continue
-
-        encoded = event.event
-        if adds_ttls:
-            encoded += event_fields(record_of(store, revision, encoded))
-        if variant & PREV_KV and event.prev is not None:
-            fields.append(_with_prev(encoded, event.prev))
+        encoded = event + event_fields(record_of(store, revision, event)) if adds_ttls else event
+        if prev is not None and variant & PREV_KV:
+            fields.append(_with_prev(encoded, prev))
         else:
-            fields.append(field(_EVENTS_TAG, encoded))
+            fields.append(_EVENTS_TAG + varint(len(encoded)) + encoded)
     return fields
 
 
@@ -122,7 +123,9 @@ def _with_prev(event: bytes, prev: bytes) -> bytes:
 
 
 def encode_revisions(store: MvccStore, revisions: list[RevisionEvents], variant: int) -> list[Encoded]:
-    return [(item.revision, encode_events(store, item.revision, item.events, variant)) for item in revisions]
+    return [
+        (one.revision, encode_events(store, one.revision, map(change_of, one.events), variant)) for one in revisions
+    ]
 
 
 def event_responses(revisions: list[Encoded], variant: int, bytes_max: int, header: Header) -> list[bytes]:

@@ -66,24 +66,22 @@ class RecentEvents:
             matching = [change for change in revision_events.events if contains(low, high, change.key)]
             if not matching:
                 continue
-            if revision_events.revision <= self._store.compact_revision:
-                matching = [self._as_stored(change, revision_events.revision) for change in matching]
-            events = wire.encode_events(self._store, revision_events.revision, matching, watcher.variant)
+            revision = revision_events.revision
+            changes = [self._as_stored(change, revision) for change in matching]
+            events = wire.encode_events(self._store, revision, changes, watcher.variant)
             if not events:
                 continue
 
             if size >= self._limits.catch_up_bytes:
                 last_revision, _ = encoded[-1]
                 return wire.Slice(encoded, last_revision)
-            encoded.append((revision_events.revision, events))
+            encoded.append((revision, events))
             size += sum(map(len, events))
         return wire.Slice(encoded, up_to)
 
-    def _as_stored(self, change: AppliedEvent, revision: int) -> AppliedEvent:
+    def _as_stored(self, change: AppliedEvent, revision: int) -> wire.Change:
         """Leave out a previous value that the store has lost, since all members must respond alike."""
-        if has_prev_state(self._store, change.key, revision):
-            return change
-        return AppliedEvent(change.key, change.event, change.is_delete, prev=None)
+        return change.event, change.prev if has_prev_state(self._store, change.key, revision) else None
 
 
 def _size_of(revision_events: RevisionEvents) -> int:

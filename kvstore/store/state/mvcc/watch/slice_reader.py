@@ -10,13 +10,13 @@ A single revision may be large. So both steps let the event loop run now and the
 that they read (`meter.keep`), which raises KvError if there is no room.
 """
 
+from bisect import bisect_left
 from typing import Final, final
 
-from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.store.state.mvcc import schema
-from kvstore.store.state.mvcc.encoding import event_key, event_kv, is_delete
+from kvstore.store.state.mvcc.encoding import decoded, event_kv
 from kvstore.store.state.mvcc.engine_reader import EngineReader
-from kvstore.store.state.mvcc.events import AppliedEvent, RevisionEvents, prev_kv
+from kvstore.store.state.mvcc.events import prev_kv
 from kvstore.store.state.mvcc.reads.meter import Meter
 from kvstore.store.state.mvcc.reads.search import EventSearch, StoredEvent
 from kvstore.store.state.mvcc.scans import CHUNK_BYTES, Scan
@@ -40,7 +40,8 @@ class SliceReader:
         self._version_rows = schema.version_rows(*watcher.bounds)
         self._versions: Scan | None = None  # shared by the lookups of previous values between two pauses
         self._scan_end_revision = watcher.next_revision + limits.catch_up_revisions
-        self._revisions: list[RevisionEvents] = []
+        self._revisions: list[tuple[int, list[bytes]]] = []  # each revision with its events
+        self._newest_revision = 0  # the last of those
         self._event_bytes = 0
         self._prev_bytes = 0
 
@@ -61,7 +62,7 @@ class SliceReader:
         if search.uses_index or next_revision < self._scan_end_revision:
             return False
         # The slice cannot end in the middle of a revision.
-        return not self._revisions or self._revisions[-1].revision < next_revision
+        return self._newest_revision < next_revision
 
     def _fastest_reader(self, view: ReadView) -> EngineReader:
         """Prefer the store, which scans faster than a view, unless a snapshot or pruning has changed its history."""
@@ -71,38 +72,33 @@ class SliceReader:
 
     def _add_until_full(self, rows: list[StoredEvent]) -> list[StoredEvent]:
         """Add rows of events to the slice, and return those that do not fit."""
-        taken: list[bytes] = []
-        row_prefix = b""  # what the rows of the current revision share
-        changes: list[AppliedEvent] = []
-        for row, event in rows:
-            if row[: -schema.SUB_BYTES] != row_prefix:
-                row_prefix = row[: -schema.SUB_BYTES]
-                revision, _ = schema.split_event(row)
-                if not self._revisions or self._revisions[-1].revision != revision:
-                    if self._event_bytes >= self._limits.catch_up_bytes:
-                        break
-                    self._revisions.append(RevisionEvents(revision, []))
-                changes = self._revisions[-1].events
-            changes.append(AppliedEvent(event_key(event), event, is_delete(event), None))
-            taken.append(event)
-            self._event_bytes += len(event)
-        self._meter.keep(taken)
-        return rows[len(taken) :]
+        taken = 0
+        while taken < len(rows):
+            revision, _ = schema.split_event(rows[taken][0])
+            if revision != self._newest_revision:
+                if self._event_bytes >= self._limits.catch_up_bytes:
+                    break
+                self._revisions.append((revision, []))
+                self._newest_revision = revision
+            end = bisect_left(rows, (schema.event_from(revision + 1),), taken)
+            events = [event for _, event in rows[taken:end]]
+            self._revisions[-1][1].extend(events)
+            self._event_bytes += sum(map(len, events))
+            taken = end
+        self._meter.keep([event for _, event in rows[:taken]])
+        return rows[taken:]
 
     async def encode(self, last_revision: int) -> wire.Slice:
         """Return the collected events as a slice. It ends before `last_revision` if previous values fill it."""
         budget = self._store.budget()
         encoded: list[wire.Encoded] = []
-        for revision_events in self._revisions:
-            revision = revision_events.revision
-            changes = revision_events.events
+        for revision, events in self._revisions:
             fields: list[bytes] = []
             start = 0
-            while chunk := changes[start : start + _CHUNK]:
-                if self._variant & wire.PREV_KV:
-                    chunk = self._first_with_prevs(chunk, revision, budget)
-                fields += wire.encode_events(self._store, revision, chunk, self._variant)
-                start += len(chunk)
+            while chunk := events[start : start + _CHUNK]:
+                changes = self._first_changes(chunk, revision, budget)
+                fields += wire.encode_events(self._store, revision, changes, self._variant)
+                start += len(changes)
                 if budget.spent():
                     self._versions = None  # the store may change during the pause
                     await budget.pause()
@@ -111,21 +107,23 @@ class SliceReader:
                 return wire.Slice(encoded, revision)
         return wire.Slice(encoded, last_revision)
 
-    def _first_with_prevs(self, changes: list[AppliedEvent], revision: int, budget: Budget) -> list[AppliedEvent]:
-        """Return the first changes with their previous values: at least one, and no more than fit into a step."""
-        with_prevs: list[AppliedEvent] = []
+    def _first_changes(self, events: list[bytes], revision: int, budget: Budget) -> list[wire.Change]:
+        """Return the first events with any previous values: at least one, and no more than fit into a step."""
+        if not self._variant & wire.PREV_KV:
+            return [(event, None) for event in events]
+        changes: list[wire.Change] = []
         prev_bytes_max = self._prev_bytes + CHUNK_BYTES
-        for change in changes:
+        for event, kv in zip(events, decoded(map(event_kv, events)), strict=True):
             # A create event has no previous value, even if the same txn deleted the key first (etcd's IsCreateEvent).
-            if not change.is_delete and KeyValue.FromString(event_kv(change.event)).create_revision == revision:
-                with_prevs.append(change)
+            if kv.create_revision == revision:
+                changes.append((event, None))
                 continue
             self._versions = self._versions or self._store.scan(*self._version_rows)
-            prev = prev_kv(self._store, change.key, revision, self._versions)
+            prev = prev_kv(self._store, kv.key, revision, self._versions)
             if prev is not None:
                 self._meter.keep([prev])
                 self._prev_bytes += len(prev)
-            with_prevs.append(AppliedEvent(change.key, change.event, change.is_delete, prev))
+            changes.append((event, prev))
             if self._prev_bytes >= prev_bytes_max or budget.spent():
                 break
-        return with_prevs
+        return changes
