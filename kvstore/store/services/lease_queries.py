@@ -60,11 +60,14 @@ class LeaseQueries:
             self._background.start(self._respond_with(call, self._time_to_live(call, request.keys)))
 
     async def _time_to_live(self, call: Call, with_keys: bool) -> bytes:
+        replica = self._replica
+        own_term = replica.raft_term if replica.leads else None
         body = await self._leases.time_to_live(call.request)
-        if with_keys:  # The keys come from the leader, so catch up with it before checking the permissions for them.
-            await self._replica.linearizable()
-        elif self._auth.is_on:  # The user must still exist, so wait for recent changes of users and roles.
-            await self._auth.learn_permissions()
+        if not replica.leads or replica.raft_term != own_term:  # a leader has just passed its own read barrier
+            if with_keys:  # The keys come from the leader, so catch up with it before checking the permissions.
+                await replica.linearizable()
+            elif self._auth.is_on:  # The user must still exist, so wait for recent changes of users and roles.
+                await self._auth.learn_permissions()
         self._check_keys_readable(call, body)
         return body
 

@@ -37,6 +37,7 @@ class EngineReader(Reader):
     kept: KeptPrefixes
     indexed_revision: int
     stale_range: StaleRange  # the part of `latest` that may have stale rows
+    checked_leases: dict[int, int]  # lease -> a revision at which all its bindings were found valid (leases.py)
 
     def __init__(self, engine: Engine, options: StoreOptions) -> None:
         self.engine = engine

@@ -36,6 +36,7 @@ from kvstore.store.state.mvcc.slices import Budget
 from kvstore.store.state.mvcc.store import EngineReader, MvccStore, Reader
 
 _CHUNK: Final = 256
+_CHECKED_MAX: Final = 10_000  # how many leases with exact bindings are remembered; they take about 1 MB
 # Stored instead of the revision of a big revoke if only the lease's bindings are stale.
 _NOT_REVOKED: Final = 0
 _ROW: Final = Struct(">qq")
@@ -71,20 +72,34 @@ async def read_leases(reader: Reader) -> AsyncIterator[list[tuple[int, LeaseRow]
 
 
 async def visit_keys(reader: EngineReader, lease: int, visit: Callable[[list[bytes]], None]) -> None:
-    """Call `visit` with the keys that are bound to a lease, in key order and in chunks."""
+    """Call `visit` with the keys that are bound to a lease, in key order and in chunks.
+
+    Earlier releases could leave bindings behind without listing their lease as stale. This one cannot, so the bindings
+    of a lease are checked against its keys only until they have once been found exact.
+    """
     budget = reader.budget()
+    checked_at = reader.checked_leases
+    is_exact = lease not in reader.ended
+    is_trusted = is_exact and checked_at.get(lease, schema.REVISION_MAX) <= reader.current_revision
     scan = reader.scan(*binding_rows(lease))
     while rows := scan.keys(_CHUNK):
         keys = [row[_KEY_AT:] for row in rows]
-        kvs = reader.read_ahead(keys)
-        messages = decoded([kv or b"" for kv in kvs.values()])  # a missing key thus has no lease
-        leases = dict(zip(kvs, [message.lease for message in messages], strict=True))
-        for key in keys:
-            if key not in leases:  # its value may be large
-                leases[key] = lease_of(reader.get_latest(key) or b"")
-                await budget.pause_if_spent()
-        visit([key for key in keys if leases[key] == lease])
+        if not is_trusted:
+            kvs = reader.read_ahead(keys)
+            messages = decoded([kv or b"" for kv in kvs.values()])  # a missing key thus has no lease
+            leases = dict(zip(kvs, [message.lease for message in messages], strict=True))
+            for key in keys:
+                if key not in leases:  # its value may be large
+                    leases[key] = lease_of(reader.get_latest(key) or b"")
+                    await budget.pause_if_spent()
+            keys = [key for key in keys if leases[key] == lease]
+            is_exact = is_exact and len(keys) == len(rows)
+        visit(keys)
         await budget.pause_if_spent()
+    if is_exact and not is_trusted:
+        if len(checked_at) >= _CHECKED_MAX:
+            checked_at.clear()
+        checked_at[lease] = reader.current_revision
 
 
 async def keys_of(reader: EngineReader, lease: int) -> list[bytes]:

@@ -117,6 +117,7 @@ class MvccStore(ViewedStore):
         self.task_bytes = 0  # total size of the client-supplied data in tasks (kvstore/queues/state/tasks/)
         self.receipt_bytes = 0  # total size of the data stored for idempotency keys (receipts.py)
         self.page_counts = PageCounts()
+        self.checked_leases = {}
         self.key_counts = CountCache()
         self.creation_orders = CreationOrders()
         self.stale_since_sweep_began: set[int] = set()  # leases that got stale rows since LeaseSweeper began its pass
@@ -291,6 +292,7 @@ class MvccStore(ViewedStore):
         self.key_counts.drop(*schema.latest_rows(b"", None))
         self.creation_orders = CreationOrders()
         self.page_counts = PageCounts()
+        self.checked_leases = {}
 
         self.format = other.format
         self.feature_level = other.feature_level

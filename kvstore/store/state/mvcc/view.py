@@ -63,6 +63,7 @@ class ReadView(EngineReader):
 
         # Shared with the store.
         self._store = store
+        self.checked_leases = store.checked_leases
         self.cold = store.engine.cold  # prefetches rows from the disk in threads
         self.page_counts = store.page_counts  # how many keys follow the pages that were served recently
 

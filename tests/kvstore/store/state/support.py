@@ -168,6 +168,7 @@ def state_hash(store: MvccStore) -> str:
             if key[:1] == schema.LATEST and hides(store.ended, _whole(store, value)):
                 continue
             if key[:1] == schema.LEASED and not _binds(store, key):
+                assert schema.lease_id_in(key[:9]) in store.ended, "only a stale lease may have stale bindings"
                 continue
             if key[:1] in (schema.EVENT, schema.RECORD, schema.TTL_RECORD):
                 revision = int.from_bytes(key[1:9])
