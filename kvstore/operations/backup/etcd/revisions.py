@@ -10,8 +10,9 @@ to sort. So the surviving revisions are first collected in a set that takes one 
 from collections.abc import Iterator
 from typing import Final, final
 
+from kvstore.store.state.mvcc import schema
 from kvstore.store.state.mvcc.events import version_at
-from kvstore.store.state.mvcc.reads.versions import Versions
+from kvstore.store.state.mvcc.reads.versions import Versions, puts_among
 from kvstore.store.state.mvcc.slices import Budget
 from kvstore.store.state.mvcc.store import Reader
 
@@ -82,14 +83,12 @@ class Survivors:
             self._reader, low=b"", high=None, oldest=self._compact_revision, newest=self._compact_revision
         )
         while not versions.done:
-            for version in versions.next():
-                if version.is_deletion:
-                    continue
-                self.revisions.add(version.revision)
-                if version.sub > 0:
-                    self._later_survives.add(version.revision)
+            for _, revision, sub in map(schema.split_version, puts_among(versions.next())):
+                self.revisions.add(revision)
+                if sub > 0:
+                    self._later_survives.add(revision)
                 else:
-                    self._first_survives.add(version.revision)
+                    self._first_survives.add(revision)
             await budget.pause_if_spent()
         self.revisions.add(self._compact_revision)  # for the deletions at exactly that revision
 

@@ -8,7 +8,7 @@ from collections.abc import AsyncGenerator, Iterable
 from contextlib import aclosing
 from functools import partial
 from itertools import starmap
-from typing import TypeVar
+from typing import Final, TypeVar
 
 from kvstore.errors import FUTURE_REVISION
 from kvstore.pb import history_pb2 as pb
@@ -16,7 +16,7 @@ from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.store.replica import Replica
 from kvstore.store.services.history.heartbeats import limited_with_heartbeats
 from kvstore.store.services.history.requests import invalid_argument
-from kvstore.store.state.mvcc.encoding import without_values
+from kvstore.store.state.mvcc.encoding import field, without_values
 from kvstore.store.state.mvcc.history.changes import Bounds
 from kvstore.store.state.mvcc.history.records import (
     check_known,
@@ -30,6 +30,8 @@ from kvstore.store.state.mvcc.reads.meter import metered
 from kvstore.store.state.mvcc.store import MvccStore
 
 T = TypeVar("T")
+
+_KVS_TAG: Final = b"\x22"  # the protobuf tag of StateAtResponse.kvs
 
 
 async def read_state(
@@ -51,7 +53,9 @@ async def read_state(
     async with aclosing(limited_with_heartbeats(batches, request.limit)) as pages:
         async for kvs, more in pages:
             shown = without_values(kvs) if request.keys_only else kvs
-            yield make_response(kvs=map(KeyValue.FromString, shown), more=more)
+            response = make_response(more=more)
+            response.MergeFromString(b"".join([field(_KVS_TAG, kv) for kv in shown]))
+            yield response
 
 
 async def read_diff(

@@ -8,6 +8,7 @@ compact revision if the key existed then. Each version is hashed with its event,
 The hash is compared only among members of kvstore, so it need not equal etcd's.
 """
 
+from operator import add
 from typing import Final
 from zlib import crc32
 
@@ -15,7 +16,7 @@ from kvstore.store.state.mvcc import schema
 from kvstore.store.state.mvcc.encoding import event_kv
 from kvstore.store.state.mvcc.key_hash import LiveRows
 from kvstore.store.state.mvcc.reads.range import check_revision
-from kvstore.store.state.mvcc.reads.versions import Versions, first_events
+from kvstore.store.state.mvcc.reads.versions import Versions, first_events, puts_among
 from kvstore.store.state.mvcc.store import Reader
 
 _EVENTS_MAX: Final = 16  # events that are read in one step; each may need a read of the disk
@@ -29,13 +30,17 @@ async def hash_kv(reader: Reader, revision: int) -> tuple[int, int, int]:
     budget = reader.budget()
     versions = Versions(reader, low=b"", high=None, oldest=compact_revision, newest=last_revision)
 
+    compacted = schema.position_from(compact_revision)
     checksum = crc32(b"key")  # a fixed seed, which must be the same on all members
     while not versions.done:
-        readable = [one for one in versions.next() if not one.is_deletion or one.revision > compact_revision]
+        readable = [
+            row
+            for row, change_kind in versions.next()
+            if change_kind != schema.TOMBSTONE or row[-schema.POSITION_BYTES :] < compacted
+        ]
         while readable:
             events = first_events(reader, readable[:_EVENTS_MAX])
-            for version, event in zip(readable, events, strict=False):
-                checksum = crc32(version.row + event, checksum)
+            checksum = crc32(b"".join(map(add, readable, events)), checksum)
             del readable[: len(events)]
             await budget.pause_if_spent()
         await budget.pause_if_spent()
@@ -52,11 +57,10 @@ async def corrupt_key(reader: Reader) -> bytes | None:
     versions = Versions(reader, low=b"", high=None, oldest=reader.current_revision, newest=reader.current_revision)
     live = LiveRows(reader.scan_latest(b"", None))
     while not versions.done:
-        for version in versions.next():
-            if version.is_deletion:
-                continue
-            key = schema.version_user_key(version.prefix)
-            event = reader.get(schema.event_row(version.revision, version.sub))
+        for row in puts_among(versions.next()):
+            prefix, revision, sub = schema.split_version(row)
+            key = schema.version_user_key(prefix)
+            event = reader.get(schema.event_row(revision, sub))
             if event is None or live.take(key) != event_kv(event):
                 return key
             await budget.pause_if_spent()

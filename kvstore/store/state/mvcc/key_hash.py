@@ -19,10 +19,18 @@ from kvstore.store.state.mvcc import schema
 from kvstore.store.state.mvcc.encoding import event_kv
 from kvstore.store.state.mvcc.latest import LatestScan
 from kvstore.store.state.mvcc.reads.range import check_revision
-from kvstore.store.state.mvcc.reads.versions import Version, Versions
+from kvstore.store.state.mvcc.reads.versions import Versions
 from kvstore.store.state.mvcc.view import ReadView
 
 _CHUNK: Final = 128
+
+
+class _Version(NamedTuple):
+    row: bytes
+    is_deletion: bool
+    prefix: bytes  # schema.version_prefix of its key
+    revision: int
+    sub: int
 
 
 class KeyHash(NamedTuple):
@@ -69,9 +77,10 @@ async def hash_keys(
         yield _orphan_hash(orphan)
 
 
-def _iterate(scan: Versions) -> Iterator[Version]:
+def _iterate(scan: Versions) -> Iterator[_Version]:
     while not scan.done:
-        yield from scan.next()
+        for row, change_kind in scan.next():
+            yield _Version(row, change_kind == schema.TOMBSTONE, *schema.split_version(row))
 
 
 def _orphan_hash(key: bytes) -> KeyHash:
@@ -92,29 +101,29 @@ class _KeyHasher:
         self._version_count = 0
         self._bytes = 0
 
-    def add_newest(self, version: Version, live_kv: bytes | None) -> None:
+    def add_newest(self, version: _Version, live_kv: bytes | None) -> None:
         """Like `add_older`, but also compare the version with the key's live row."""
         event = self._event_of(version)
         self._damaged = not _matches_live_row(version, event, live_kv)
         if self._is_readable(version):
             self._add_to_checksum(version, event)
 
-    def add_older(self, version: Version) -> None:
+    def add_older(self, version: _Version) -> None:
         if self._is_readable(version):
             self._add_to_checksum(version, self._event_of(version))
 
     def result(self, key: bytes) -> KeyHash:
         return KeyHash(key, self._checksum, self._damaged, self._version_count, self._bytes)
 
-    def _event_of(self, version: Version) -> bytes | None:
+    def _event_of(self, version: _Version) -> bytes | None:
         return self._view.get(schema.event_row(version.revision, version.sub))
 
-    def _is_readable(self, version: Version) -> bool:
+    def _is_readable(self, version: _Version) -> bool:
         if version.is_deletion and version.revision <= self._compact_revision:
             return False
         return version.revision <= self._revision
 
-    def _add_to_checksum(self, version: Version, event: bytes | None) -> None:
+    def _add_to_checksum(self, version: _Version, event: bytes | None) -> None:
         if event is None:
             self._damaged = True
             return
@@ -123,7 +132,7 @@ class _KeyHasher:
         self._bytes += len(event)
 
 
-def _matches_live_row(newest: Version, event: bytes | None, live_kv: bytes | None) -> bool:
+def _matches_live_row(newest: _Version, event: bytes | None, live_kv: bytes | None) -> bool:
     if event is None:
         return False
     expected_kv = None if newest.is_deletion else event_kv(event)

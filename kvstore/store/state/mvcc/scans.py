@@ -119,7 +119,7 @@ class Scan:
             if size >= CHUNK_BYTES:
                 break
 
-        self._report_if_slow(began_ns, len(rows), size)
+        self._report_if_slow(self._next_row, began_ns, len(rows), size)
         last_row = rows[-1][0] if rows else None
         is_step_full = len(rows) == count or size >= CHUNK_BYTES
         self._advance(last_row, is_step_full)
@@ -157,11 +157,45 @@ class Scan:
             if size >= _KEYS_BYTES:
                 break
 
-        self._report_if_slow(began_ns, len(keys), size)
+        self._report_if_slow(self._next_row, began_ns, len(keys), size)
         last_row = keys[-1] if keys else None
         is_step_full = len(keys) == count or size >= _KEYS_BYTES
         self._advance(last_row, is_step_full)
         return keys
+
+    def kvs_of(self, rows: list[bytes]) -> list[bytes]:
+        """Return the KeyValues of ascending rows of `latest`, up to about 256 KiB or the first row that is missing."""
+        values: list[bytes] = []
+        iterator = self._iterator
+        key_of = iterator.key
+        value_of = iterator.value
+        move_next = iterator.next
+
+        began_ns = MONOTONIC()
+        size = 0
+        for row in rows:
+            moves_left = SEEK_COST if values else 0  # for rows that lie close together, moves beat a seek
+            while moves_left:
+                move_next()
+                key = key_of()
+                if key == row:
+                    break
+                moves_left = 0 if key is None else moves_left - 1
+            else:
+                iterator.seek(row)
+                if key_of() != row:
+                    self._engine.raise_if_failed(iterator, row)
+                    break
+            value = value_of()
+            if value[0] == LARGE:
+                value = large_kv(self._engine, value, iterator)
+            values.append(value)
+            size += len(value)
+            if size >= CHUNK_BYTES:
+                break
+        if values:
+            self._report_if_slow(rows[0], began_ns, len(values), size)
+        return values
 
     def first(self) -> bytes | None:
         """Return the next key, or None if the scan is done."""
@@ -178,11 +212,11 @@ class Scan:
         self._high = high
         self.done = low >= high
 
-    def _report_if_slow(self, began_ns: int, rows: int, size: int) -> None:
+    def _report_if_slow(self, low: bytes, began_ns: int, rows: int, size: int) -> None:
         lost_seconds = _lost_seconds(began_ns, rows, size)
         if lost_seconds > 0:
             # The iterator of a view has no bounds, so it may have moved beyond `_high`.
-            self._engine.note_slow_scan(self._next_row, self._iterator.key() or self._high, rows, lost_seconds)
+            self._engine.note_slow_scan(low, self._iterator.key() or self._high, rows, lost_seconds)
 
     def _advance(self, last_row: bytes | None, may_have_more: bool) -> None:
         # The scans of a view share one iterator, so save the position for the next call to seek to.

@@ -94,6 +94,7 @@ _LEASE_ID: Final = Struct(">q")  # a lease id; signed, since clients may choose 
 KEY_END: Final = b"\0\x01"  # follows the escaped key in a row of `versions`
 _ZERO: Final = b"\0"
 _ESCAPED_ZERO: Final = b"\0\xff"
+_LAST_EVENT: Final = int.from_bytes(_EVENT_ROW.pack(EVENT, REVISION_MAX, SUB_MAX))
 
 pack_u64 = _U64.pack
 pack_pair = _PAIR.pack
@@ -167,6 +168,21 @@ def version_user_key(prefix: bytes) -> bytes:
     """Return the key that has this `version_prefix`."""
     escaped_key = prefix[len(VERSION) : -len(KEY_END)]
     return escaped_key.replace(_ESCAPED_ZERO, _ZERO)
+
+
+def latest_rows_of(versions: list[bytes]) -> list[bytes]:
+    """Return the row of `latest` for the key of each row of `versions`."""
+    return [LATEST + row[1 : -_VERSION_TAIL.size].replace(_ESCAPED_ZERO, _ZERO) for row in versions]
+
+
+def event_rows_of(versions: list[bytes]) -> list[bytes]:
+    """Return the row of `events` for each row of `versions`. One subtraction inverts both revision and sub."""
+    return [(_LAST_EVENT - int.from_bytes(row[-POSITION_BYTES:])).to_bytes(_EVENT_ROW.size) for row in versions]
+
+
+def position_from(revision: int) -> bytes:
+    """Return the lowest ending that the row of a version at or before `revision` can have."""
+    return _REVISION_SUB.pack(REVISION_MAX - revision, 0)
 
 
 # Rows that are ordered by revision

@@ -43,7 +43,7 @@ async def test_small_range_fast_path_serves_only_small_ranges_at_the_current_rev
     state = State(tmp_path / "s")
     await state.apply(*[pb.PutRequest(key=b"k%03d" % n, value=b"v") for n in range(SMALL_ROWS + 50)])
     assert range_small(state.store, pb.RangeRequest(key=b"k", range_end=b"l")) is None
-    assert range_small(state.store, pb.RangeRequest(key=b"k", revision=2)) is None
+    assert range_small(state.store, pb.RangeRequest(key=b"k0", range_end=b"k001", revision=2)) is None
     small = range_small(state.store, pb.RangeRequest(key=b"k1", range_end=b"k2", limit=5, keys_only=True))
     assert small is not None
     assert (len(small.kvs), small.count, small.more) == (5, 78, True)

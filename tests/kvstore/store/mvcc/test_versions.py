@@ -31,7 +31,10 @@ async def test_iterator_finds_the_versions_between_two_revisions(
         walk = Versions(state.store, b"", None, oldest, newest)
         found = []
         while not walk.done:
-            found += [(schema.version_user_key(one.prefix), one.revision) for one in walk.next()]
+            found += [
+                (schema.version_user_key(prefix), revision)
+                for prefix, revision, _ in [schema.split_version(row) for row, _ in walk.next()]
+            ]
         wanted = []
         for key, revisions in sorted(made.items()):
             wanted += [(key, at) for at in revisions if oldest < at <= newest]

@@ -27,7 +27,8 @@ from kvstore.store.state.mvcc.store import MvccStore
 from kvstore.store.state.mvcc.view import ReadView
 
 KEYS_MAX: Final = 50_000  # the most changed keys that are held in memory; this many take about 5 MB
-_STEP: Final = 16  # keys that are read in one step
+_STEP: Final = 256  # keys that are read in one step
+_COLD_STEP: Final = 16  # the same while rows come from the disk, since each past value may need a read of it
 _POLL_SECONDS: Final = 0.05
 
 Difference = tuple[bytes | None, bytes | None]  # the KeyValue before and after
@@ -64,7 +65,8 @@ async def _first_kvs(store: MvccStore, low: bytes, high: bytes | None, revision:
         is_partial = revision < view.pruned.highest(low, high)  # a topic's limits have pruned part of the range
 
         while not scan.ended and size < LIST_BYTES and len(kvs) < LIST_EVENTS:
-            chunk = scan.kvs(min(_STEP, LIST_EVENTS - len(kvs)))
+            step = _COLD_STEP if view.cold.is_active() else _STEP
+            chunk = scan.kvs(min(step, LIST_EVENTS - len(kvs)))
             if is_partial:
                 chunk = [kv for kv in chunk if view.pruned.at(key_of(kv)) <= revision]
             kvs += chunk

@@ -11,7 +11,7 @@ from kvstore.pb.rpc_pb2 import RangeRequest
 from kvstore.store.state.mvcc import schema
 from kvstore.store.state.mvcc.encoding import key_of
 from kvstore.store.state.mvcc.reads.sources import Source
-from kvstore.store.state.mvcc.reads.versions import Versions
+from kvstore.store.state.mvcc.reads.versions import Versions, puts_among
 from kvstore.store.state.mvcc.store import Reader, ReadView
 
 _KEYS_AHEAD: Final = 256
@@ -72,8 +72,6 @@ async def _event_rows(view: ReadView, versions: Versions, count: int) -> list[by
     rows: list[bytes] = []
     budget = view.budget()
     while len(rows) < count and not versions.done and versions.cost < _COST_MAX:
-        for version in versions.next():
-            if not version.is_deletion:
-                rows.append(schema.event_row(version.revision, version.sub))
+        rows += schema.event_rows_of(puts_among(versions.next()))
         await budget.pause_if_spent()
     return rows[:count]

@@ -11,7 +11,7 @@ index is far cheaper.
 
 So _AdaptiveSource begins with the index. Whatever that scan wastes, it also spends on reading the events. Once it has
 all events, it switches to rewinding. Costs are counted in rows scanned. The waste is the rows that are not returned,
-and half a row for each key that is: the index looks up every value, where rewinding reads the unchanged ones in order.
+and a little for each key that is, since rewinding reads one row of an unchanged key and the index two.
 
 If the changed keys need too much memory, ChangedKeys lowers its `high`. The keys up to there are one *part* of the
 range, and the next part begins with the index again.
@@ -20,6 +20,7 @@ A Source works in short steps: `kvs` returns the next KeyValues, and `count` onl
 to the extra rows that the request is charged for, and sets `ended` if it is the last.
 """
 
+from itertools import repeat, takewhile
 from typing import Final, final
 
 from kvstore.store.state.mvcc import schema
@@ -27,7 +28,7 @@ from kvstore.store.state.mvcc.encoding import event_kv
 from kvstore.store.state.mvcc.reader import Reader
 from kvstore.store.state.mvcc.reads.rewinding import ChangedKeys, RewindingSource
 from kvstore.store.state.mvcc.reads.sources import Latest, Source
-from kvstore.store.state.mvcc.reads.versions import Version, Versions, first_events
+from kvstore.store.state.mvcc.reads.versions import Versions, first_events, puts_among
 from kvstore.store.state.mvcc.scans import SEEK_COST, Scan
 from kvstore.store.state.mvcc.view import ReadView
 
@@ -42,44 +43,60 @@ class IndexSource(Source):
     """Reads the keys at a past revision from `versions`, the index from each key to its changes.
 
     For each key that ever existed in the range, it finds the newest change at or before the revision. If that is a put,
-    the key existed then, and the put's event has its KeyValue.
+    the key existed then, and the put's event has its KeyValue. Events are scattered, so the KeyValue of a key that has
+    not changed since comes from `live_scan`, if there is one.
     """
 
-    def __init__(self, reader: Reader, low: bytes, high: bytes | None, revision: int) -> None:
+    def __init__(
+        self, reader: Reader, low: bytes, high: bytes | None, revision: int, live_scan: Scan | None = None
+    ) -> None:
         self._reader = reader
+        self._live_scan = live_scan
         self._versions = Versions(reader, low, high, oldest=revision, newest=revision)
-        self._found_puts: list[Version] = []  # versions that were found but not yet returned
+        self._found_puts: list[bytes] = []  # rows of `versions` that were found but not yet returned
         self._returned_count = 0
         self.reads_versions = True  # tells the caller which rows to prefetch
         self.low = low  # the keys before this one have been returned or counted
 
     @property
     def excess_cost(self) -> int:
-        """What the scan has wasted so far: the rows that it has skipped, and a part of its lookups of values."""
+        """What the scan has wasted so far: the rows that it has skipped, and a part of the others."""
         skipping_cost = max(self._versions.cost - SEEK_COST * self._returned_count, 0)
-        return skipping_cost + self._returned_count // 2
+        return skipping_cost + self._returned_count // SEEK_COST
 
     def _begin_step(self) -> None:
         """Read more of the index if no puts are left over, and set this step's charge."""
         self.wasted_rows = 0
         if not self._found_puts:
             versions = self._versions.next()
-            self._found_puts = [version for version in versions if not version.is_deletion]
+            self._found_puts = puts_among(versions)
             self.wasted_rows = len(versions) + _STEP_CHARGE_ROWS
 
     def _consume(self, count: int) -> None:
         """Move past the first `count` versions that were found."""
         if count:
-            self.low = schema.version_user_key(self._found_puts[count - 1].prefix) + b"\0"
+            prefix, _, _ = schema.split_version(self._found_puts[count - 1])
+            self.low = schema.version_user_key(prefix) + b"\0"
         del self._found_puts[:count]
         self.ended = not self._found_puts and self._versions.done
 
     def kvs(self, limit: int) -> list[bytes]:
         self._begin_step()
-        kvs = [event_kv(event) for event in first_events(self._reader, self._found_puts[:limit])]
+        kvs = self._first_kvs(self._found_puts[:limit])
         self._returned_count += len(kvs)
         self._consume(len(kvs))
         return kvs
+
+    def _first_kvs(self, puts: list[bytes]) -> list[bytes]:
+        """Return the KeyValues of as many of the first puts as fit into one step."""
+        if self._live_scan is not None:
+            outdated = self._versions.outdated
+            live = iter(self._live_scan.kvs_of(schema.latest_rows_of([put for put in puts if put not in outdated])))
+            past = map(event_kv, first_events(self._reader, [put for put in puts if put in outdated]))
+            in_order = map(next, [past if put in outdated else live for put in puts], repeat(b""))
+            if kvs := list(takewhile(len, in_order)):  # there are none if the first key has lost its live row
+                return kvs
+        return list(map(event_kv, first_events(self._reader, puts)))
 
     def count(self, limit: int) -> int:
         """Count all puts that this step finds. `limit` is not needed, since `Versions` keeps its steps short."""
@@ -112,7 +129,7 @@ class _AdaptiveSource(Source):
     """The keys at a revision. They come from `versions` until all changes since are read, and are then rewound."""
 
     # `_begin_part` sets these for each part of the range. There are several parts if very many keys have changed.
-    _live_scan: Scan  # the live keys, for RewindingSource
+    _live_scan: Scan  # the live keys, for both sources
     _changes: ChangedKeys
     _index_source: IndexSource
     _active_source: Source  # `_index_source` at first, and then a RewindingSource
@@ -128,7 +145,7 @@ class _AdaptiveSource(Source):
         # use a slower iterator without bounds.
         self._live_scan = self._reader.scan(*schema.latest_rows(low, self._high))
         self._changes = ChangedKeys(self._reader, low, self._high, self._revision)
-        self._index_source = IndexSource(self._reader, low, self._high, self._revision)
+        self._index_source = IndexSource(self._reader, low, self._high, self._revision, self._live_scan)
         self._active_source = self._index_source
         self.reads_versions = True  # tells the caller which rows to prefetch
         if self._should_read_events():

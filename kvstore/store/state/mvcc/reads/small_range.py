@@ -1,4 +1,4 @@
-"""The fast path of Range: reads of one key or a few keys at the newest revision, which finish without pausing.
+"""The fast path of Range: reads of one key, or of a few keys at the newest revision, which finish without pausing.
 
 A response always has the number of keys in the whole interval. So a page of 10 keys out of a million is small only if
 that number is cached. In a request, a `limit` of 0 means no limit, and an empty `range_end` means one key.
@@ -10,6 +10,7 @@ from kvstore.common.key_ranges import range_bounds
 from kvstore.pb.rpc_pb2 import RangeRequest
 from kvstore.store.state.mvcc import schema
 from kvstore.store.state.mvcc.encoding import without_values
+from kvstore.store.state.mvcc.events import kv_at
 from kvstore.store.state.mvcc.reader import Reader
 from kvstore.store.state.mvcc.reads.range_options import has_filters
 from kvstore.store.state.mvcc.reads.range_result import RangeResult
@@ -32,10 +33,13 @@ def range_small(store: MvccStore, request: RangeRequest) -> RangeResult | None:
     """Return the result if it is cheap to compute. If this returns None, call `range_` on a view instead."""
     if request.sort_order or request.sort_target:
         return None
-    if request.revision > 0 or has_filters(request):
+    if has_filters(request):
         return None
 
-    result = _small_interval(store, request) if request.range_end else range_point(store, request.key)
+    if request.revision > 0:
+        result = _past_point(store, request)
+    else:
+        result = _small_interval(store, request) if request.range_end else range_point(store, request.key)
     if result is None:
         return None
     if request.count_only:
@@ -43,6 +47,13 @@ def range_small(store: MvccStore, request: RangeRequest) -> RangeResult | None:
     if request.keys_only:
         result.kvs = without_values(result.kvs)
     return result
+
+
+def _past_point(store: MvccStore, request: RangeRequest) -> RangeResult | None:
+    if request.range_end or not store.compact_revision <= request.revision <= store.current_revision:
+        return None
+    kv = kv_at(store, request.key, request.revision)
+    return RangeResult([], 0, False) if kv is None else RangeResult([kv], 1, False)
 
 
 def _small_interval(store: MvccStore, request: RangeRequest) -> RangeResult | None:

@@ -15,21 +15,9 @@ from kvstore.store.state.mvcc.store import Reader
 
 _ROWS_MIN: Final = 8
 _ROWS_MAX: Final = 256
-_NO_PREFIX: Final = b"\xff"  # no row of `versions` begins with this
+_POSITION_AT: Final = -schema.POSITION_BYTES
 
-
-@final
-class Version:
-    """One row of `versions`. This is not a NamedTuple, because mypyc would not compile its constructor."""
-
-    __slots__ = ("is_deletion", "prefix", "revision", "row", "sub")
-
-    def __init__(self, row: bytes, prefix: bytes, revision: int, sub: int, is_deletion: bool) -> None:
-        self.row = row
-        self.prefix = prefix  # schema.version_prefix of its key
-        self.revision = revision
-        self.sub = sub
-        self.is_deletion = is_deletion
+Version = tuple[bytes, bytes]  # a row of `versions`, and PUT or TOMBSTONE
 
 
 @final
@@ -42,10 +30,13 @@ class Versions:
     def __init__(self, reader: Reader, low: bytes, high: bytes | None, oldest: int, newest: int) -> None:
         _, end = schema.version_rows(low, high)
         self._scan = reader.scan(schema.version_from(low, newest), end)
-        self._oldest = oldest
-        self._newest = newest
+        self._oldest = schema.position_from(oldest)
+        self._newest = schema.position_from(newest)
         # The prefix of the last key for which all needed versions were found. That key's older versions are skipped.
-        self._finished_prefix = _NO_PREFIX
+        self._finished_prefix = b""
+        # The prefix of the last key that may have a version after `newest`. The scan begins behind those of `low`.
+        self._changed_prefix = schema.version_prefix(low)
+        self.outdated: set[bytes] = set()  # the rows of the last step whose key may have changed after `newest`
         self._step_rows = _ROWS_MIN
         self.cost = 0  # the rows scanned so far, plus SEEK_COST for each step
 
@@ -59,19 +50,27 @@ class Versions:
         self.cost += SEEK_COST + len(rows)
 
         versions: list[Version] = []
+        outdated = self.outdated = set()
         finished_prefix = self._finished_prefix
+        changed_prefix = self._changed_prefix
         oldest = self._oldest
         newest = self._newest
-        for row, change_kind in rows:
-            if row.startswith(finished_prefix):
+        for version in rows:
+            row = version[0]
+            prefix = row[:_POSITION_AT]
+            if prefix == finished_prefix:
                 continue
-            prefix, revision, sub = schema.split_version(row)
-            if revision > newest:
+            position = row[_POSITION_AT:]  # a lower one is newer
+            if position < newest:
+                changed_prefix = prefix
                 continue
-            if revision <= oldest:
+            if position >= oldest:
                 finished_prefix = prefix
-            versions.append(Version(row, prefix, revision, sub, change_kind == schema.TOMBSTONE))
+            if prefix == changed_prefix:
+                outdated.add(row)
+            versions.append(version)
         self._finished_prefix = finished_prefix
+        self._changed_prefix = changed_prefix
 
         if rows:
             last_row, _ = rows[-1]
@@ -82,16 +81,19 @@ class Versions:
 
     def _skip_unneeded(self, last_row: bytes) -> None:
         """Seek past the versions of the last row's key that are too old or too new."""
-        prefix, revision, _ = schema.split_version(last_row)
+        prefix = last_row[:_POSITION_AT]
         if prefix == self._finished_prefix:
             self._scan.skip_to(schema.version_end(prefix))
-        elif revision > self._newest:
-            # Go to the key's first version at or before the revision `_newest`.
-            self._scan.skip_to(prefix + schema.pack_u64(schema.REVISION_MAX - self._newest))
+        elif last_row[_POSITION_AT:] < self._newest:
+            self._scan.skip_to(prefix + self._newest)
 
 
-def first_events(reader: Reader, versions: list[Version]) -> list[bytes]:
-    """Return the events of as many of the first versions as fit into one step."""
-    events = reader.get_first([schema.event_row(version.revision, version.sub) for version in versions])
-    assert None not in events, f"there is a version without its event: {versions[events.index(None)].row!r}"
+def puts_among(versions: list[Version]) -> list[bytes]:
+    return [row for row, change_kind in versions if change_kind != schema.TOMBSTONE]
+
+
+def first_events(reader: Reader, versions: list[bytes]) -> list[bytes]:
+    """Return the events of as many of the first rows of `versions` as fit into one step."""
+    events = reader.get_first(schema.event_rows_of(versions))
+    assert None not in events, f"there is a version without its event: {versions[events.index(None)]!r}"
     return cast("list[bytes]", events)
