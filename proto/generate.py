@@ -56,7 +56,7 @@ USES_GRPC = re.compile(r"^( +)(?=context\.set_code\(|rpc_method_handlers = |retu
 def rewrite(text: str, package: str) -> str:
     """Makes generated code import from `package`.pb, use its pool, and take older libraries."""
     text = VERSION_CHECKS.sub("", text)
-    if package == "kvstore" and USES_GRPC.search(text):  # grpc is slow to import, and a client may never need it
+    if USES_GRPC.search(text):  # grpc is slow to import, and a client may never need it
         text = text.replace("\nimport grpc\n", "\n")
         text = USES_GRPC.sub(r"\1import grpc\n\1", text)
     text = IMPORT.sub(lambda m: f"from {package}.pb import {m['module']}{m['rest']}", text)
@@ -95,8 +95,9 @@ def generate(out: Path) -> None:
             for old in target.glob("*_pb2*"):
                 old.unlink()
             for made in sorted(temp.rglob("*_pb2*")):
-                if "_pb2_grpc" in made.name and "Stub" not in made.read_text():
-                    continue  # protoc also writes one for files without a service
+                # raft's transport needs no stubs, and protoc also writes them for files without a service.
+                if "_pb2_grpc" in made.name and (package == "raft" or "Stub" not in made.read_text()):
+                    continue
                 (target / made.name).write_text(rewrite(made.read_text(), package))
             shutil.rmtree(temp)
 
