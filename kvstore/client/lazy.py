@@ -19,7 +19,7 @@ def lazy_exports(package_name: str, sources: Sequence[str]) -> tuple[Callable[[s
             for source in sources:
                 module = import_module(f"{package_name}.{source}")
                 if hasattr(module, name):
-                    return getattr(module, name)
+                    return vars(package).setdefault(name, getattr(module, name))  # later uses bypass this function
 
         is_public = name.isidentifier() and not name.startswith("_")
         if is_public and find_spec(f"{package_name}.{name}"):

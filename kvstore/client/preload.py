@@ -22,4 +22,4 @@ _MODULES: Final = (
 for _module in _MODULES:
     import_module(_module)
 for _name in types.__all__:
-    setattr(types, _name, getattr(types, _name))  # later uses then bypass the package's `__getattr__`
+    getattr(types, _name)
