@@ -8,6 +8,8 @@ from typing import Any, Final
 import typer
 from typer.core import TyperCommand, TyperGroup
 
+from kvstore.cli.conversion import skip_needless_conversions
+
 # Placeholder characters that stop the formatter from wrapping at hyphens and from counting markup in the line width.
 PLACEHOLDERS: Final = {"-": "\ue000", "[bold]": "\ue001", "[/bold]": "\ue002"}
 # After wrapping, the placeholders become a hyphen and the terminal's codes that turn bold on and off.
@@ -30,6 +32,7 @@ class _HelpMixin:
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         """Parse without repeating a key in PEM, which looks like an unknown option."""
+        skip_needless_conversions(self)
         try:
             rest: list[str] = super().parse_args(ctx, args)  # type: ignore[misc]
         except Exception as error:  # typer does not export its error for an unknown option

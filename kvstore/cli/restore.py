@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Annotated, NoReturn
 
 import typer
 
+from kvstore.cli.process import load_structlog
 from kvstore.cli.restore_source import SourceKind, source_kind
 from kvstore.common.redaction import redact_urls
 from kvstore.common.times import last_nanosecond, parse_point
@@ -106,6 +107,7 @@ def restore(
     [bold]kvstore restore --from backup.db --name a --initial-cluster a=https://10.0.0.1:2380,b=https://10.0.0.2:2380
     --initial-advertise-peer-urls https://10.0.0.1:2380[/bold]
     """
+    load_structlog()
     from kvstore.cli.restore_report import print_caveats, print_summary
     from kvstore.cli.restorer import Restorer
 

@@ -20,7 +20,6 @@ from kvstore.operations.backup.complete.codec import read_keys
 from kvstore.operations.recovery import restore as snapshots
 from kvstore.operations.recovery.new_cluster import Meter, backup_source, restore_from
 from kvstore.operations.recovery.point_in_time import Target, log_source
-from kvstore.operations.recovery.rescue import directory_source
 from kvstore.operations.recovery.restore import Restored
 from kvstore.settings.config import ServerConfig
 
@@ -73,6 +72,8 @@ class Restorer:
         return Outcome(restored, notes)
 
     def _from_data_directory(self) -> Outcome:
+        from kvstore.operations.recovery.rescue import directory_source  # imports most of a member, and grpc
+
         folder = bucket.Bucket(self.path).folder
         assert folder is not None, "a data directory is never in an object store"
         with _progress_meter() as meter:

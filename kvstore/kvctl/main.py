@@ -19,7 +19,6 @@ import typer
 from kvstore.cli.help import Command
 from kvstore.cli.help import Group as HelpGroup
 from kvstore.cli.process import end
-from kvstore.kvctl.conversion import skip_needless_conversions
 from kvstore.kvctl.failures import EXIT_CODES_HELP, Failure, usage
 from kvstore.kvctl.help import CommandsFirst
 from kvstore.kvctl.invocation import report, root_options, subcommand
@@ -216,7 +215,6 @@ def build() -> Group:
     app.callback(help="The command-line client for kvstore and etcd clusters.", epilog=EXIT_CODES_HELP)(root_options)
     root = typer.main.get_command(app)
     assert isinstance(root, Group)
-    skip_needless_conversions(root, root_options)
 
     root.commands = _subcommand_factories(_TOP_LEVEL)
     for path in ("history", "check"):
@@ -250,10 +248,7 @@ def _build_subcommand(path: str, cls: type[Command] = Command) -> Any:
     module = importlib.import_module(f"kvstore.kvctl.commands.{SUBCOMMANDS[target]}")
     function = getattr(module, function_name(target))
     _, _, name = path.rpartition(" ")
-    run = subcommand(target, function)
-    command = _typer_command(name, run, cls, epilog=EXIT_CODES_HELP, hidden=path in ALIASES)
-    skip_needless_conversions(command, run)
-    return command
+    return _typer_command(name, subcommand(target, function), cls, epilog=EXIT_CODES_HELP, hidden=path in ALIASES)
 
 
 def _build_restore() -> Any:

@@ -192,6 +192,15 @@ def kvstore(*arguments: str, cwd: Path) -> subprocess.CompletedProcess[str]:
 
 
 @pytest.mark.slow
+def test_restore_command_loads_no_slow_libraries(tmp_path: Path, file: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("PYTHONPROFILEIMPORTTIME", "1")
+    done = kvstore("--from", str(file), "--data-dir", "new", cwd=tmp_path)
+    assert done.returncode == 0, done.stderr
+    modules = {line.rpartition("|")[2].strip() for line in done.stderr.splitlines()}
+    assert modules & {"rocksdict", "grpc", "pydantic", "rich.console"} == {"rocksdict"}
+
+
+@pytest.mark.slow
 def test_restore_command_creates_the_data_directory_and_prints_a_summary(tmp_path: Path, file: Path) -> None:
     done = kvstore("--from", str(file), "--name", "m", cwd=tmp_path)
     assert done.returncode == 0, done.stderr

@@ -1,22 +1,24 @@
 """Keeps typer from converting values that already have their parameter's type.
 
 typer passes every value through pydantic, even a string or a default. Importing pydantic would take a third of the time
-of `kvctl get`. Any value that does need a conversion, or is invalid, still goes through typer.
+of `kvctl get`. Any value that is invalid, or needs more than a call of `Path` or of its enum, still goes through typer.
 """
 
+import os
 from collections.abc import Callable
-from enum import StrEnum
+from enum import EnumType, StrEnum
 from functools import partial
+from pathlib import Path
 from types import UnionType
 from typing import Any, get_args, get_type_hints
 
 
-def skip_needless_conversions(command: Any, function: Callable[..., None]) -> None:
-    """Adjust the parameters of the command that typer has built from `function`."""
-    hints = get_type_hints(function)
+def skip_needless_conversions(command: Any) -> None:
+    """Adjust the parameters of a command that typer has built."""
+    hints = get_type_hints(command.callback) if command.callback else {}
     for parameter in command.params:
         is_single = parameter.nargs == 1 and not parameter.multiple
-        if is_single and parameter.callback is None:
+        if is_single and parameter.callback is None and parameter.name in hints:
             hint = hints[parameter.name]
             types = get_args(hint) if isinstance(hint, UnionType) else (hint,)
             parameter.process_value = partial(_convert, types, parameter.process_value)
@@ -26,6 +28,8 @@ def _convert(types: tuple[type, ...], by_typer: Callable[[Any, Any], Any], ctx: 
     for type_ in types:
         if type(value) is type_:
             return value
-        if issubclass(type_, StrEnum) and value in list(type_):
+        if isinstance(type_, EnumType) and issubclass(type_, StrEnum) and value in list(type_):
             return type_(value)
+        if type_ is Path and type(value) is str and (not os.path.exists(value) or os.access(value, os.R_OK)):
+            return Path(value)
     return by_typer(ctx, value)
