@@ -3,16 +3,16 @@
 Values are written to stdout as bytes, so that `kvctl get KEY --print-value-only` returns exactly what was put.
 """
 
-import base64
 import json
 import sys
+from binascii import b2a_base64
 from collections.abc import Iterable, Sequence
 from typing import Any, Final
 
 from kvstore.common.sizes import shown_bytes
 
 _INVALID_BYTES: Final = range(0xDC80, 0xDD00)  # the code points to which "surrogateescape" maps invalid UTF-8 bytes
-_JSON: Final = json.JSONEncoder(separators=(",", ":"), ensure_ascii=False)
+_JSON: Final = json.JSONEncoder(separators=(",", ":"), ensure_ascii=False, check_circular=False)
 
 
 class _Escapes(dict[int, str]):
@@ -73,7 +73,7 @@ def joined(separator: str, *parts: str) -> str:
 
 
 def base64_text(data: bytes) -> str:
-    return base64.b64encode(data).decode()
+    return b2a_base64(data, newline=False).decode()
 
 
 def present(**fields: Any) -> dict[str, Any]:

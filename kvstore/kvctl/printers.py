@@ -74,15 +74,21 @@ def response_json(header: Header, **fields: Any) -> dict[str, Any]:
 def kv_json(kv: KeyValue | None) -> dict[str, Any] | None:
     if kv is None:
         return None
-    return present(
-        key=base64_text(kv.key),
-        create_revision=kv.create_revision,
-        mod_revision=kv.mod_revision,
-        version=kv.version,
-        value=base64_text(kv.value),
-        lease=kv.lease,
-        erased=kv.erased,
-    )
+    # `present` would take as long as all the rest, and keys come by the thousand.
+    fields: dict[str, Any] = {"key": base64_text(kv.key)} if kv.key else {}
+    if kv.create_revision:
+        fields["create_revision"] = kv.create_revision
+    if kv.mod_revision:
+        fields["mod_revision"] = kv.mod_revision
+    if kv.version:
+        fields["version"] = kv.version
+    if kv.value:
+        fields["value"] = base64_text(kv.value)
+    if kv.lease:
+        fields["lease"] = kv.lease
+    if kv.erased:
+        fields["erased"] = True
+    return fields
 
 
 def result_json(result: OpResult) -> dict[str, Any]:
