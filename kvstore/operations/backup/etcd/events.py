@@ -82,11 +82,11 @@ class SnapshotEvents:
 
     def _etcd_rows(self, events: list[tuple[bytes, bytes]], includes: _EventFilter) -> list[tuple[bytes, bytes]]:
         rows = []
+        compact_revision = self._view.compact_revision
         for store_row, event in events:
             revision, sub = store_schema.split_event(store_row)
             is_deletion = is_delete(event)
-            is_compacted = revision <= self._view.compact_revision
-            if is_compacted and not includes(event_key(event), revision, sub, is_deletion):
+            if revision <= compact_revision and not includes(event_key(event), revision, sub, is_deletion):
                 continue
             if is_deletion:
                 rows.append((etcd_schema.tombstone_row(revision, sub), field(_KEY_TAG, event_key(event))))

@@ -5,7 +5,7 @@ file is made first, in the data directory. The file has no name, so it disappear
 
     pin      take a view of the store with its indexes and revisions, in one step of the event loop
     spool    read rows in slices, and write pages to the disk in a thread
-    send     32 KiB at a time, then the SHA-256 of everything
+    send     256 KiB at a time, then the SHA-256 of everything
 
 Memory holds only one page per level of the bbolt tree, the piece being written, and one bit per compacted revision
 (revisions.py). Files are made one at a time. A request is refused if too many files are being made or sent.
@@ -38,7 +38,7 @@ from kvstore.store.state.mvcc.store import MvccStore
 
 log = structlog.get_logger(__name__)
 
-BLOB_BYTES: Final = 32 << 10  # the bytes in each message to the client, as in etcd
+BLOB_BYTES: Final = 256 << 10  # the bytes in each message to the client; etcd's 32 KiB cost both sides more
 FILES_MAX: Final = 4  # maximum number of snapshot files being built or sent at once
 FILE_PREFIX: Final = "snapshot-file-"  # name prefix, for file systems without unnamed temporary files
 ROOM_BYTES: Final = DISK_RESERVE_BYTES  # disk space that must stay free
@@ -134,7 +134,7 @@ class _Spooler:
     async def write(self, buckets: Buckets) -> None:
         for name, rows in buckets.small.items():
             self._bbolt.begin(name)
-            self._add_rows(sorted(rows.items()))
+            self._bbolt.add(sorted(rows.items()))
         for name, chunks in buckets.large.items():
             await self._write_large_bucket(name, chunks)
 
@@ -146,14 +146,10 @@ class _Spooler:
         self._bbolt.begin(name)
         async with aclosing(chunks):
             async for rows in chunks:
-                self._add_rows(rows)
+                self._bbolt.add(rows)
                 if self._bbolt.ready_bytes >= _PIECE_BYTES:
                     await self._append_ready_pages()
                 await self._budget.pause_if_spent()
-
-    def _add_rows(self, rows: list[tuple[bytes, bytes]]) -> None:
-        for key, value in rows:
-            self._bbolt.add(key, value)
 
     async def _append_ready_pages(self) -> None:
         pages = self._bbolt.take()

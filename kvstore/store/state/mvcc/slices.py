@@ -25,23 +25,34 @@ MONOTONIC: Final[Clock] = time.monotonic_ns
 SLICE_NS: Final = 5_000_000
 READ_SLICE_NS: Final = 2_000_000
 BACKUP_SLICE_NS: Final = 3_000_000
-BACKUP_REST: Final = 0.5  # pause length as a multiple of the slice; limits the work to two thirds of a core
+BACKUP_REST: Final = 0.5  # pause length as a multiple of the slice; leaves a third of the time to other work
 BACKGROUND_SLICE_NS: Final = 2_000_000
 BACKGROUND_REST: Final = 1  # a pause as long as the slice limits the work to half a core
 _STALL_SECONDS: Final = 0.002
+_IDLE_NS: Final = 50_000  # an iteration of the event loop that is this short has served no call
 
 
 @final
 class Budget:
     """A time budget that limits how long a piece of work may block the event loop."""
 
-    __slots__ = ("_clock", "_deadline", "_queue", "_rest_seconds", "_slice_ns")
+    __slots__ = ("_clock", "_deadline", "_fills_idle_time", "_queue", "_rest_seconds", "_slice_ns")
 
-    def __init__(self, clock: Clock, slice_ns: int, rest: float = 0, queue: asyncio.Lock | None = None) -> None:
+    def __init__(
+        self,
+        clock: Clock,
+        slice_ns: int,
+        rest: float = 0,
+        queue: asyncio.Lock | None = None,
+        *,
+        fills_idle_time: bool = False,
+    ) -> None:
         """`rest` is the length of a pause, as a multiple of the slice. With 0, a pause lasts one loop iteration.
 
         Among the budgets that share the lock `queue`, at most one resumes in each iteration of the event loop.
+        With `fills_idle_time`, the work rests only while the loop has something else to do.
         """
+        self._fills_idle_time = fills_idle_time
         self._queue = queue
         self._clock = clock
         self._slice_ns = slice_ns
@@ -53,9 +64,15 @@ class Budget:
 
     async def pause(self) -> None:
         """Let others run, then begin a new slice."""
-        async with self._queue or nullcontext():
-            await asyncio.sleep(self._rest_seconds)
+        if not (self._fills_idle_time and await self._is_loop_idle()):
+            async with self._queue or nullcontext():
+                await asyncio.sleep(self._rest_seconds)
         self._deadline = self._clock() + self._slice_ns
+
+    async def _is_loop_idle(self) -> bool:
+        began = self._clock()
+        await asyncio.sleep(0)
+        return self._clock() - began < _IDLE_NS
 
     async def pause_if_spent(self) -> None:
         if self._clock() >= self._deadline:

@@ -104,6 +104,15 @@ async def test_loading_a_large_value_raises_the_store_format(tmp_path: Path) -> 
     assert found == [rows.pack_u64(rows.FORMAT_INITIAL), rows.pack_u64(rows.FORMAT_LARGE_VALUES)]
 
 
+def test_loaded_keys_are_encoded_again_without_unknown_fields(tmp_path: Path) -> None:
+    kv = KeyValue(key=b"k", create_revision=2, mod_revision=2, version=1, value=b"v", lease=-5).SerializeToString()
+    unknown_field = b"\x38\x01"
+    store = load_buckets(tmp_path, {b"key": {key_row(2): unknown_field + b"\x0a\x01x" + kv + b"\xc0\x3e\x01"}})
+    assert store.get(rows.LATEST + b"k") == kv
+    assert store.get(rows.event_row(2, 0)) == b"\x12%c%b" % (len(kv), kv)
+    store.close()
+
+
 def key_row(revision: int, sub: int = 0, mark: bytes = b"") -> bytes:
     return b"%b_%b%b" % (revision.to_bytes(8, "big"), sub.to_bytes(8, "big"), mark)
 

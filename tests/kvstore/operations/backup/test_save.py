@@ -134,7 +134,7 @@ def test_revision_set_behaves_like_a_sorted_set(members: set[int]) -> None:
 
 
 async def test_snapshot_is_streamed_in_etcds_format(tmp_path: Path) -> None:
-    """Blobs have at most 32 KiB, the remaining size counts down, the file is whole sectors, and a SHA-256
+    """Blobs have a fixed size, the remaining size counts down, the file is whole sectors, and a SHA-256
     comes last.
     """
     state = State(tmp_path / "s")
@@ -307,10 +307,10 @@ async def test_save_offers_to_pause_at_short_intervals(tmp_path: Path, monkeypat
         seen += len(found)
         return found
 
-    def add(writer: BboltWriter, key: bytes, value: bytes) -> None:
+    def add(writer: BboltWriter, batch: list[tuple[bytes, bytes]]) -> None:
         nonlocal seen
-        seen += 1
-        added(writer, key, value)
+        seen += len(batch)
+        added(writer, batch)
 
     async def pause(budget: Budget) -> None:
         nonlocal seen, most

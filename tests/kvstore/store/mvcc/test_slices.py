@@ -86,3 +86,18 @@ async def test_cancelled_caller_waits_for_its_thread_to_finish() -> None:
     with pytest.raises(asyncio.CancelledError):
         await task
     assert waited
+
+
+@pytest.mark.parametrize(("iteration_ns", "sleeps"), [(10_000, [0]), (100_000, [0, 0.001])])
+async def test_work_that_fills_idle_time_rests_only_on_a_busy_loop(
+    monkeypatch: pytest.MonkeyPatch, iteration_ns: int, sleeps: list[float]
+) -> None:
+    slept: list[float] = []
+
+    async def sleep(seconds: float) -> None:
+        slept.append(seconds)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(asyncio, "sleep", sleep)
+        await Budget(lambda: len(slept) * iteration_ns, 1_000_000, rest=1, fills_idle_time=True).pause()
+    assert slept == sleeps

@@ -14,7 +14,6 @@ then the keys and values to which these point. A large page continues in `overfl
 import os
 from collections.abc import Iterator
 from contextlib import suppress
-from dataclasses import dataclass
 from pathlib import Path
 from struct import Struct
 from typing import Final, NamedTuple, Self, final
@@ -23,6 +22,7 @@ from kvstore.operations.backup.etcd.bbolt import format as fmt
 from kvstore.operations.backup.etcd.bbolt.format import BRANCH_ELEMENT, LEAF_ELEMENT, PAGE, PageKind
 
 Row = tuple[bytes, bytes]
+_Leaf = tuple[list[Row], list[int]]  # the rows of a page, and the flags of each
 
 PAGE_SIZES: Final = [1 << bits for bits in range(9, 18)]  # 512 bytes to 128 KiB
 SPAN_BYTES_MAX: Final = 256 << 20  # the largest multi-page node; far larger than any value that etcd accepts
@@ -41,11 +41,10 @@ class _Meta(NamedTuple):
     txid: int
 
 
-@dataclass(frozen=True, slots=True)
-class _Page:
+class _Page(NamedTuple):
     id: int
     kind: int
-    count: int
+    length: int  # the number of elements
     data: bytes  # including the page header
 
 
@@ -92,12 +91,11 @@ class BboltReader:
             return
         root, _ = fmt.BUCKET.unpack_from(value)
         is_inline = root == 0
-        leaves = self._inline_leaves(bucket, value) if is_inline else self._leaves(root)
-        for elements in leaves:
-            for flags, key, _ in elements:
-                if flags:
-                    raise BboltError(f"bucket {bucket!r} contains another bucket, {key[:64]!r}")
-            yield [(key, row) for _, key, row in elements]
+        for rows, flags in self._inline_leaves(bucket, value) if is_inline else self._leaves(root):
+            if any(flags):
+                key = next(key for (key, _), flag in zip(rows, flags, strict=True) if flag)
+                raise BboltError(f"bucket {bucket!r} contains another bucket, {key[:64]!r}")
+            yield rows
 
     # ---- the meta pages and the root
 
@@ -134,8 +132,8 @@ class BboltReader:
 
     def _read_buckets(self) -> dict[bytes, bytes]:
         buckets: dict[bytes, bytes] = {}
-        for elements in self._leaves(self._meta.root):
-            for flags, name, value in elements:
+        for leaf in self._leaves(self._meta.root):
+            for (name, value), flags in zip(*leaf, strict=True):
                 if flags != fmt.IS_BUCKET or len(value) < fmt.BUCKET.size:
                     raise BboltError(f"{name[:64]!r} is not a bucket")
                 buckets[name] = value
@@ -164,8 +162,8 @@ class BboltReader:
             data += self._pread((page_id + 1) * size, span - size)
         return _Page(page_id, kind, count, data)
 
-    def _leaves(self, root: int) -> Iterator[list[tuple[int, bytes, bytes]]]:
-        """The elements of each leaf of a tree, as (flags, key, value). No list is empty."""
+    def _leaves(self, root: int) -> Iterator[_Leaf]:
+        """Yield the leaves of a tree. None is empty."""
         last_key = b""
         waiting = [(root, 0)]  # a stack of the pages that are still to be read, with their depths
         while waiting:
@@ -178,27 +176,31 @@ class BboltReader:
                 continue
             if page.kind != PageKind.LEAF:
                 raise BboltError(f"page {page_id} is neither a branch nor a leaf: its flags are {page.kind:#x}")
-            if page.count:
-                elements = _parse_leaf(page, last_key)
-                _, last_key, _ = elements[-1]
-                yield elements
+            if page.length:
+                rows, flags = _parse_leaf(page, last_key)
+                last_key, _ = rows[-1]
+                yield rows, flags
             elif depth:  # only the root may be empty
                 raise BboltError(f"page {page_id} is empty")
 
     def _children(self, page: _Page) -> list[int]:
-        if not page.count:
+        if not page.length:
             raise BboltError(f"page {page.id} is empty")
         children: list[int] = []
         last_key = b""
-        for element_offset, (key_distance, key_size, child) in _elements(page, BRANCH_ELEMENT):
-            key = _checked_bytes(page, element_offset + key_distance, key_size)
+        elements, first, last = _elements(page, BRANCH_ELEMENT)
+        for element_offset, (key_distance, key_size, child) in elements:
+            start = element_offset + key_distance
+            if start < first or start + key_size > last:
+                raise _outside(page)
+            key = page.data[start : start + key_size]
             if children and key <= last_key:
                 raise BboltError(f"the keys of page {page.id} do not ascend")
             last_key = key
             children.append(child)
         return children
 
-    def _inline_leaves(self, bucket: bytes, value: bytes) -> Iterator[list[tuple[int, bytes, bytes]]]:
+    def _inline_leaves(self, bucket: bytes, value: bytes) -> Iterator[_Leaf]:
         """Yield the rows of an inline bucket: a small bucket whose only page is stored inside `value`."""
         data = value[fmt.BUCKET.size :]
         if len(data) < PAGE.size:
@@ -207,37 +209,42 @@ class BboltReader:
         if kind != PageKind.LEAF or overflow:
             raise BboltError(f"the page of bucket {bucket!r} is not a leaf")
         if count:
-            yield _parse_leaf(_Page(id=0, kind=kind, count=count, data=data), last_key=b"")  # the page has no id
+            yield _parse_leaf(_Page(id=0, kind=kind, length=count, data=data), last_key=b"")  # the page has no id
 
 
-def _elements(page: _Page, element: Struct) -> Iterator[tuple[int, tuple[int, ...]]]:
-    """The elements of a page, as (offset, fields)."""
-    end = PAGE.size + page.count * element.size
+def _elements(page: _Page, element: Struct) -> tuple[Iterator[tuple[int, tuple[int, ...]]], int, int]:
+    """Return the elements of a page as (offset, fields), and the offsets between which their keys and values lie."""
+    end = PAGE.size + page.length * element.size
     if end > len(page.data):
-        raise BboltError(f"page {page.id} cannot hold {page.count} elements")
+        raise BboltError(f"page {page.id} cannot hold {page.length} elements")
     fields = element.iter_unpack(page.data[PAGE.size : end])
-    return zip(range(PAGE.size, end, element.size), fields, strict=True)
+    return zip(range(PAGE.size, end, element.size), fields, strict=True), end, len(page.data)
 
 
-def _checked_bytes(page: _Page, start: int, size: int) -> bytes:
-    """Return bytes of a page, which must lie between the end of its elements and the end of the page."""
-    if start < PAGE.size + fmt.ELEMENT_BYTES * page.count or start + size > len(page.data):
-        raise BboltError(f"an element of page {page.id} is outside of it")
-    return page.data[start : start + size]
+def _outside(page: _Page) -> BboltError:
+    return BboltError(f"an element of page {page.id} is outside of it")
 
 
-def _parse_leaf(page: _Page, last_key: bytes) -> list[tuple[int, bytes, bytes]]:
-    """Return the elements of a leaf. Their keys must ascend, and be greater than `last_key`."""
-    elements: list[tuple[int, bytes, bytes]] = []
-    bytes_left = len(page.data)  # byte budget for keys and values, so that overlapping elements cannot exhaust memory
-    for element_offset, (flags, key_distance, key_size, value_size) in _elements(page, LEAF_ELEMENT):
-        bytes_left -= key_size + value_size
+def _parse_leaf(page: _Page, last_key: bytes) -> _Leaf:
+    """Parse a leaf, whose keys must ascend, and be greater than `last_key`."""
+    rows = []
+    all_flags = []
+    data = page.data
+    bytes_left = len(data)  # byte budget for keys and values, so that overlapping elements cannot exhaust memory
+    elements, first, last = _elements(page, LEAF_ELEMENT)
+    for element_offset, (flags, key_distance, key_size, value_size) in elements:
+        start = element_offset + key_distance
+        middle = start + key_size
+        end = middle + value_size
+        bytes_left -= end - start
         if bytes_left < 0:
             raise BboltError(f"the elements of page {page.id} overlap")
-        key_and_value = _checked_bytes(page, element_offset + key_distance, key_size + value_size)
-        key = key_and_value[:key_size]
+        if start < first or end > last:
+            raise _outside(page)
+        key = data[start:middle]
         if key <= last_key:
             raise BboltError(f"the keys of page {page.id} do not ascend")
         last_key = key
-        elements.append((flags, key, key_and_value[key_size:]))
-    return elements
+        rows.append((key, data[middle:end]))
+        all_flags.append(flags)
+    return rows, all_flags

@@ -6,7 +6,7 @@ written last, because they say where the root is. They are the beginning of the 
 
     writer = BboltWriter()
     writer.begin(b"key")
-    writer.add(key, value) ...          now and then, append writer.take() to the file, starting at offset HEAD_BYTES
+    writer.add(rows) ...                now and then, append writer.take() to the file, starting at offset HEAD_BYTES
     head = writer.finish()              append the last writer.take(), then write `head` at 0
 
 A *bucket* is a named B+ tree. A page has a header (id, kind, number of elements, number of overflow pages), then
@@ -14,7 +14,9 @@ fixed-size *elements*, and then the keys and values to which these point.
 """
 
 import math
-from typing import Final, final
+from collections.abc import Iterable
+from itertools import chain
+from typing import Any, Final, final
 
 from kvstore.operations.backup.etcd.bbolt import format as fmt
 from kvstore.operations.backup.etcd.bbolt.format import BRANCH_ELEMENT, LEAF_ELEMENT, PAGE, PAGE_BYTES, PageKind
@@ -25,27 +27,25 @@ _PAGE_CAPACITY: Final = PAGE_BYTES - PAGE.size
 _NO_FLAGS: Final = 0
 _SEQUENCE: Final = 0  # a bucket's counter for generated keys, which is not used here
 
-_Item = tuple[bytes, bytes | int, int]  # (key, value, flags) in a leaf, and (key, child page ID, flags) in a branch
 
-
-def _encode_items(items: list[_Item]) -> list[bytes]:
+def _encode_leaf(rows: list[tuple[bytes, bytes]], flags: int) -> list[bytes]:
     """Return what follows a page's header: all elements, and then their keys and values."""
-    elements: list[bytes] = []
-    bodies: list[bytes] = []
-    element_offset = 0
-    body_offset = fmt.ELEMENT_BYTES * len(items)
-    for key, value_or_child, flags in items:
-        key_distance = body_offset - element_offset  # an element locates its key relative to itself
-        if isinstance(value_or_child, int):
-            elements.append(BRANCH_ELEMENT.pack(key_distance, len(key), value_or_child))
-            bodies.append(key)
-            body_offset += len(key)
-        else:
-            elements.append(LEAF_ELEMENT.pack(flags, key_distance, len(key), len(value_or_child)))
-            bodies += (key, value_or_child)
-            body_offset += len(key) + len(value_or_child)
-        element_offset += fmt.ELEMENT_BYTES
-    return elements + bodies
+    elements = []
+    key_distance = fmt.ELEMENT_BYTES * len(rows)  # an element locates its key relative to itself
+    for key, value in rows:
+        key_size, value_size = len(key), len(value)
+        elements.append(LEAF_ELEMENT.pack(flags, key_distance, key_size, value_size))
+        key_distance += key_size + value_size - fmt.ELEMENT_BYTES
+    return [*elements, *chain.from_iterable(rows)]
+
+
+def _encode_branch(children: list[tuple[bytes, int]]) -> list[bytes]:
+    elements = []
+    key_distance = fmt.ELEMENT_BYTES * len(children)
+    for key, page_id in children:
+        elements.append(BRANCH_ELEMENT.pack(key_distance, len(key), page_id))
+        key_distance += len(key) - fmt.ELEMENT_BYTES
+    return elements + [key for key, _ in children]
 
 
 def _empty_header(page_id: int, kind: PageKind) -> bytes:
@@ -60,7 +60,7 @@ class _Level:
     __slots__ = ("items", "size")
 
     def __init__(self) -> None:
-        self.items: list[_Item] = []
+        self.items: list[tuple[bytes, Any]] = []  # keys, with values in a leaf and with page IDs in a branch
         self.size = 0  # total bytes of the elements, including their keys and values
 
 
@@ -84,29 +84,31 @@ class BboltWriter:
         self._end_bucket()
         self._bucket = bucket
 
-    def add(self, key: bytes, value: bytes) -> None:
+    def add(self, rows: Iterable[tuple[bytes, bytes]]) -> None:
         assert self._bucket is not None, "rows belong to a bucket"
-        self._add(key, value, _NO_FLAGS)
+        self._add(rows)
 
-    def _add(self, key: bytes, value: bytes, flags: int) -> None:
-        if not self._last_key < key:
-            raise ValueError(f"key {key[:64]!r} is empty or not greater than the one before it")
-        if len(key) > fmt.KEY_BYTES_MAX or len(value) > fmt.VALUE_BYTES_MAX:
-            raise ValueError(f"the row of key {key[:64]!r} is too large for bbolt")
-
+    def _add(self, rows: Iterable[tuple[bytes, bytes]]) -> None:
         leaves = self._levels[0]
-        size = len(key) + len(value) + fmt.ELEMENT_BYTES
-        if leaves.size + size > _PAGE_CAPACITY and leaves.items:
-            self._flush(height=0)
-        self._last_key = key
-        leaves.items.append((key, value, flags))
-        leaves.size += size
+        for row in rows:
+            key, value = row
+            if key <= self._last_key:
+                raise ValueError(f"key {key[:64]!r} is empty or not greater than the one before it")
+            size = len(key) + len(value) + fmt.ELEMENT_BYTES
+            if leaves.size + size > _PAGE_CAPACITY:  # always true of a row that is too large
+                if len(key) > fmt.KEY_BYTES_MAX or len(value) > fmt.VALUE_BYTES_MAX:
+                    raise ValueError(f"the row of key {key[:64]!r} is too large for bbolt")
+                if leaves.items:
+                    self._flush(height=0)
+            self._last_key = key
+            leaves.items.append(row)
+            leaves.size += size
 
     def _flush(self, height: int) -> None:
         """Write the full page of level `height`, and add a reference to that page to the level above."""
         level = self._levels[height]
         page_id = self._write(level, leaf=height == 0)
-        first_key, _, _ = level.items[0]
+        first_key, _ = level.items[0]
         level.items = []
         level.size = 0
 
@@ -118,7 +120,7 @@ class BboltWriter:
         # as many pages as the level below, and the tree would never end in a single root.
         if parent.size + size > _PAGE_CAPACITY and len(parent.items) > 1:
             self._flush(height + 1)
-        parent.items.append((first_key, page_id, _NO_FLAGS))
+        parent.items.append((first_key, page_id))
         parent.size += size
 
     def _write(self, level: _Level, *, leaf: bool) -> int:
@@ -128,8 +130,10 @@ class BboltWriter:
         self._page_count += pages
         kind = PageKind.LEAF if leaf else PageKind.BRANCH
         overflow_pages = pages - 1
-        parts = [PAGE.pack(page_id, kind, len(level.items), overflow_pages), *_encode_items(level.items)]
-        page = b"".join(parts).ljust(pages * PAGE_BYTES, b"\0")
+        flags = fmt.IS_BUCKET if self._bucket is None else _NO_FLAGS  # the root tree's rows are the buckets
+        parts = _encode_leaf(level.items, flags) if leaf else _encode_branch(level.items)
+        header = PAGE.pack(page_id, kind, len(level.items), overflow_pages)
+        page = b"".join([header, *parts]).ljust(pages * PAGE_BYTES, b"\0")
         self._ready.append(page)
         self.ready_bytes += len(page)
         return page_id
@@ -161,8 +165,7 @@ class BboltWriter:
         """Finish the file and return its first HEAD_BYTES. Call `take` once more for the last pages."""
         self._end_bucket()
         # The file's root is one more tree, which maps the names of the buckets to their roots.
-        for name, page in sorted(self._roots.items()):
-            self._add(name, fmt.BUCKET.pack(page, _SEQUENCE), fmt.IS_BUCKET)
+        self._add((name, fmt.BUCKET.pack(page, _SEQUENCE)) for name, page in sorted(self._roots.items()))
         root = self._end_tree()
         return (
             self._meta(root, page_id=0)

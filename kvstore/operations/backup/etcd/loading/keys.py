@@ -11,15 +11,16 @@ the store, a change becomes up to three rows:
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
+from google.protobuf.message import DecodeError
+
 from kvstore.common import levels
 from kvstore.operations.backup.etcd import schema as etcd_schema
 from kvstore.operations.backup.etcd import ttls
 from kvstore.operations.backup.etcd.bbolt.reader import BboltError
-from kvstore.operations.backup.etcd.loading.rows import SnapshotSource, StoreWriter, parse_row
+from kvstore.operations.backup.etcd.loading.rows import SnapshotSource, StoreWriter, not_a
 from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.store.state.mvcc import schema as store_schema
-from kvstore.store.state.mvcc.encoding import ERASED_TAIL, delete_event, key_value, put_event
-from kvstore.store.state.mvcc.leases import lease_of
+from kvstore.store.state.mvcc.encoding import ERASED_TAIL, decoded, delete_event, put_event
 from kvstore.store.state.mvcc.live import KEY_BYTES
 from kvstore.store.state.mvcc.meta_rows import REVISION_EMPTY
 from kvstore.store.state.mvcc.ttls import ttl_bytes
@@ -27,6 +28,8 @@ from raft.varint import varint
 
 _CHUNK: Final = 1024
 _ROW_BYTES: Final = 40  # approximate storage overhead per change, on top of its key and value
+
+_Change = tuple[bytes, bytes, int, int, bool]  # a row, its value, and what `split_revision` makes of the row
 
 
 @dataclass(slots=True)
@@ -44,22 +47,24 @@ class LiveKeys(NamedTuple):
 def load_changes(source: SnapshotSource, writer: StoreWriter, compact_revision: int) -> LoadedChanges:
     loaded = LoadedChanges()
     previous_position = (0, 0)
-    for row, value in source.rows(etcd_schema.KEY):
-        revision, sub, is_tombstone = etcd_schema.split_revision(row)
-        if (revision, sub) <= previous_position:
-            raise BboltError(f"there are two rows for revision {revision}.{sub}")
-        previous_position = (revision, sub)
+    for page in source.pages(etcd_schema.KEY):
+        changes = []
+        for row, value in page:
+            revision, sub, is_tombstone = etcd_schema.split_revision(row)
+            if (position := (revision, sub)) <= previous_position:
+                raise BboltError(f"there are two rows for revision {revision}.{sub}")
+            previous_position = position
+
+            if revision > compact_revision:
+                row_keys_bytes = 2 * len(row)  # an estimate for the event and the version
+                loaded.written_bytes += row_keys_bytes + len(value) + _ROW_BYTES
+            elif not is_tombstone:
+                loaded.base_bytes += len(value) + KEY_BYTES
+
+            if value or revision > compact_revision:  # etcdutl's --bump-revision leaves an empty placeholder
+                changes.append((row, value, revision, sub, is_tombstone))
         loaded.newest_revision = revision
-
-        if revision > compact_revision:
-            row_keys_bytes = 2 * len(row)  # an estimate for the event and the version
-            loaded.written_bytes += row_keys_bytes + len(value) + _ROW_BYTES
-        elif not is_tombstone:
-            loaded.base_bytes += len(value) + KEY_BYTES
-
-        is_placeholder = not value and revision <= compact_revision  # left by etcdutl's --bump-revision
-        if not is_placeholder:
-            _write_change(writer, parse_row(KeyValue, row, value), revision, sub, is_tombstone, is_latest=True)
+        _write_changes(writer, changes, are_latest=True)
     return loaded
 
 
@@ -75,7 +80,7 @@ def load_topic_messages(
         revision, sub, is_tombstone = etcd_schema.split_revision(row)
         if revision > compact_revision:
             raise BboltError(f"the message of revision {revision}.{sub} is after the compact revision")
-        _write_change(writer, parse_row(KeyValue, row, value), revision, sub, is_tombstone, is_latest=False)
+        _write_changes(writer, [(row, value, revision, sub, is_tombstone)], are_latest=False)
 
 
 def load_ttls(source: SnapshotSource, writer: StoreWriter) -> int:
@@ -97,41 +102,50 @@ def bind_leases(writer: StoreWriter, leases: set[int]) -> LiveKeys:
     scan = writer.store.scan(*store_schema.latest_rows(b"", None))
     while chunk := scan.rows(_CHUNK):
         count += len(chunk)
-        for row, kv in chunk:
-            size += len(kv) + KEY_BYTES
-            lease = lease_of(kv)
-            if lease in leases:
-                writer.put(store_schema.leased_row(lease, row.removeprefix(store_schema.LATEST)), b"")
+        kvs = [kv for _, kv in chunk]
+        size += sum(map(len, kvs)) + len(kvs) * KEY_BYTES
+        for kv in decoded(kvs) if leases else ():
+            if kv.lease in leases:
+                writer.put(store_schema.leased_row(kv.lease, kv.key), b"")
     return LiveKeys(count, size)
 
 
-def _write_change(
-    writer: StoreWriter, kv: KeyValue, revision: int, sub: int, is_tombstone: bool, *, is_latest: bool
-) -> None:
-    """Store one event in the history. If `is_latest` is true, also make it the key's current state."""
-    if not kv.key:
-        raise BboltError(f"revision {revision}.{sub} has no key")
+def _write_changes(writer: StoreWriter, changes: list[_Change], *, are_latest: bool) -> None:
+    """Store a few events in the history. If `are_latest` is true, also make each the current state of its key."""
+    put = writer.batch.put
+    size = 0
+    kv = KeyValue()  # reused, since making a message costs as much as parsing it
+    for row, value, revision, sub, is_tombstone in changes:
+        try:
+            kv.ParseFromString(value)
+        except DecodeError as error:
+            raise not_a(KeyValue, row) from error
+        key = kv.key
+        if not key:
+            raise BboltError(f"revision {revision}.{sub} has no key")
+        size += 2 * (len(value) + _ROW_BYTES)
 
-    event_row = store_schema.event_row(revision, sub)
-    if is_tombstone:
-        writer.put(event_row, delete_event(kv.key, varint(revision)))
-        writer.put(store_schema.version_key(kv.key, revision, sub), store_schema.TOMBSTONE)
-        if is_latest:
-            writer.delete(store_schema.LATEST + kv.key)
-        return
+        event_row = store_schema.event_row(revision, sub)
+        if is_tombstone:
+            put(event_row, delete_event(key, varint(revision)))
+            put(store_schema.version_key(key, revision, sub), store_schema.TOMBSTONE)
+            if are_latest:
+                writer.batch.delete(store_schema.LATEST + key)
+            continue
 
-    encoded = _encoded_put(kv, revision, sub)
-    erased_flag = ERASED_TAIL if kv.erased and not kv.value else b""
-    writer.put(event_row, put_event(encoded + erased_flag))
-    writer.put(store_schema.version_key(kv.key, revision, sub), store_schema.PUT)
-    if not is_latest:
-        return
-
-    if len(encoded) < store_schema.LARGE_BYTES:
-        writer.put(store_schema.LATEST + kv.key, encoded)
-    else:
-        writer.put(store_schema.LATEST + kv.key, event_row)  # a large value is stored only in its event
-        writer.raise_format(store_schema.FORMAT_LARGE_VALUES)
+        erased_flag = b""
+        if kv.erased:
+            kv.erased = False
+            erased_flag = b"" if kv.value else ERASED_TAIL
+        encoded = _encoded_put(kv, revision, sub)
+        put(event_row, put_event(encoded + erased_flag))
+        put(store_schema.version_key(key, revision, sub), store_schema.PUT)
+        if are_latest and len(encoded) < store_schema.LARGE_BYTES:
+            put(store_schema.LATEST + key, encoded)
+        elif are_latest:
+            put(store_schema.LATEST + key, event_row)  # a large value is stored only in its event
+            writer.raise_format(store_schema.FORMAT_LARGE_VALUES)
+    writer.count(size)
 
 
 def _encoded_put(kv: KeyValue, revision: int, sub: int) -> bytes:
@@ -141,4 +155,5 @@ def _encoded_put(kv: KeyValue, revision: int, sub: int) -> bytes:
             f"the key in the row of revision {revision}.{sub} has mod revision {kv.mod_revision}, "
             f"create revision {kv.create_revision} and version {kv.version}"
         )
-    return key_value(kv.key, varint(kv.create_revision), varint(revision), kv.version, kv.value, kv.lease)
+    kv.DiscardUnknownFields()
+    return kv.SerializeToString()

@@ -1,6 +1,7 @@
 """The two ends of loading a snapshot file: reading rows from its buckets (tables), and writing rows to the store."""
 
 from collections.abc import Iterator
+from itertools import chain
 from typing import Final, TypeVar, final
 
 from google.protobuf.message import DecodeError, Message
@@ -24,16 +25,23 @@ class SnapshotSource:
         self._on_progress = on_progress
 
     def rows(self, bucket: bytes) -> Iterator[tuple[bytes, bytes]]:
+        return chain.from_iterable(self.pages(bucket))
+
+    def pages(self, bucket: bytes) -> Iterator[list[tuple[bytes, bytes]]]:
         for page in self._reader.rows(bucket):
-            yield from page
-            self._on_progress(sum([len(key) + len(value) for key, value in page]))
+            yield page
+            self._on_progress(sum(map(len, chain.from_iterable(page))))
 
 
 def parse_row(kind: type[M], row: bytes, value: bytes) -> M:
     try:
         return kind.FromString(value)
     except DecodeError as error:
-        raise BboltError(f"the value of row {row.hex()} is not a {kind.__name__}") from error
+        raise not_a(kind, row) from error
+
+
+def not_a(kind: type[Message], row: bytes) -> BboltError:
+    return BboltError(f"the value of row {row.hex()} is not a {kind.__name__}")
 
 
 @final
@@ -48,17 +56,18 @@ class StoreWriter:
 
     def put(self, row: bytes, value: bytes) -> None:
         self.batch.put(row, value)
-        self._batch_bytes += len(row) + len(value)  # counted here, since querying a large batch's size is slow
+        self.count(len(row) + len(value))
+
+    def count(self, size: int) -> None:
+        """Count bytes that were put into `batch`, which may replace it. Querying a large batch's size is slow."""
+        self._batch_bytes += size
         if self._batch_bytes >= _BATCH_BYTES:
             self.write_batch()
-
-    def delete(self, row: bytes) -> None:
-        self.batch.delete(row)
 
     def raise_format(self, needed: int) -> None:
         if needed > self.format:
             self.format = needed
-            self.put(store_schema.META_FORMAT, store_schema.pack_u64(needed))
+            self.batch.put(store_schema.META_FORMAT, store_schema.pack_u64(needed))
 
     def write_batch(self) -> None:
         # This write blocks while RocksDB flushes, which bounds memory use. No event loop runs here, so blocking is

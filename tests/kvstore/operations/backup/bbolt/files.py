@@ -14,7 +14,7 @@ def encode(buckets: Buckets, take_every: int = 1) -> bytes:
     for name, rows in buckets.items():
         writer.begin(name)
         for number, (key, value) in enumerate(sorted(rows.items())):
-            writer.add(key, value)
+            writer.add([(key, value)])
             if number % take_every == 0:
                 parts.append(writer.take())
     head = writer.finish()

@@ -57,7 +57,7 @@ def test_memory_does_not_grow_with_the_file() -> None:
     writer.begin(b"b")
     size = 0
     for number in range(200_000):
-        writer.add(b"%09d" % number, b"value")
+        writer.add([(b"%09d" % number, b"value")])
         if number % 100 == 0:
             size += len(writer.take())
             assert sum(len(level.items) for level in writer._levels) < 1000
@@ -69,15 +69,15 @@ def test_rows_out_of_order_are_refused(keys: list[bytes]) -> None:
     writer = BboltWriter()
     writer.begin(b"b")
     for key in keys[:-1]:
-        writer.add(key, b"")
+        writer.add([(key, b"")])
     with pytest.raises(ValueError, match="is empty or not greater"):
-        writer.add(keys[-1], b"")
+        writer.add([(keys[-1], b"")])
 
 
 def test_oversized_key_and_duplicate_bucket_are_rejected() -> None:
     writer = BboltWriter()
     writer.begin(b"b")
     with pytest.raises(ValueError, match="too large for bbolt"):
-        writer.add(b"k" * (fmt.KEY_BYTES_MAX + 1), b"")
+        writer.add([(b"k" * (fmt.KEY_BYTES_MAX + 1), b"")])
     with pytest.raises(ValueError, match="two buckets"):
         writer.begin(b"b")
