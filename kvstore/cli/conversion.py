@@ -13,10 +13,12 @@ from types import UnionType
 from typing import Any, get_args, get_type_hints
 
 
-def skip_needless_conversions(command: Any) -> None:
+def skip_needless_conversions(command: Any, ctx: Any) -> None:
     """Adjust the parameters of a command that typer has built."""
     hints = get_type_hints(command.callback) if command.callback else {}
-    for parameter in command.params:
+    for parameter in command.get_params(ctx):
+        if parameter.callback and parameter.default is None and getattr(parameter, "is_flag", False):
+            parameter.default = False  # for --help and the like; typer would convert None, but not a bool
         is_single = parameter.nargs == 1 and not parameter.multiple
         if is_single and parameter.callback is None and parameter.name in hints:
             hint = hints[parameter.name]

@@ -23,16 +23,9 @@ class _HelpMixin:
     def format_help(self, ctx: Any, formatter: Any) -> None:
         _write_help(self, ctx, formatter)
 
-    def get_help_option(self, ctx: Any) -> Any:
-        option = super().get_help_option(ctx)  # type: ignore[misc]  # typer's class follows this mixin
-        if option is not None:
-            # The default is normally None, and typer would import pydantic only to convert that value.
-            option.default = False
-        return option
-
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         """Parse without repeating a key in PEM, which looks like an unknown option."""
-        skip_needless_conversions(self)
+        skip_needless_conversions(self, ctx)
         try:
             rest: list[str] = super().parse_args(ctx, args)  # type: ignore[misc]
         except Exception as error:  # typer does not export its error for an unknown option
