@@ -136,4 +136,4 @@ class EngineReader(Reader):
     def backup_budget(self) -> Budget:
         """Return the budget for writing a snapshot file, which takes seconds and is not urgent."""
         slice_ns = min(self.options.slice_ns, BACKUP_SLICE_NS)
-        return Budget(self.options.clock, slice_ns, BACKUP_REST, fills_idle_time=True)
+        return Budget(self.options.clock, slice_ns, BACKUP_REST, is_eager=True)

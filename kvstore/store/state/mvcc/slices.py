@@ -36,23 +36,17 @@ _IDLE_NS: Final = 50_000  # an iteration of the event loop that is this short ha
 class Budget:
     """A time budget that limits how long a piece of work may block the event loop."""
 
-    __slots__ = ("_clock", "_deadline", "_fills_idle_time", "_queue", "_rest_seconds", "_slice_ns")
+    __slots__ = ("_clock", "_deadline", "_is_eager", "_queue", "_rest_seconds", "_slice_ns")
 
     def __init__(
-        self,
-        clock: Clock,
-        slice_ns: int,
-        rest: float = 0,
-        queue: asyncio.Lock | None = None,
-        *,
-        fills_idle_time: bool = False,
+        self, clock: Clock, slice_ns: int, rest: float = 0, queue: asyncio.Lock | None = None, *, is_eager: bool = False
     ) -> None:
         """`rest` is the length of a pause, as a multiple of the slice. With 0, a pause lasts one loop iteration.
 
         Among the budgets that share the lock `queue`, at most one resumes in each iteration of the event loop.
-        With `fills_idle_time`, the work rests only while the loop has something else to do.
+        Work that `is_eager` rests only while the loop has something else to do.
         """
-        self._fills_idle_time = fills_idle_time
+        self._is_eager = is_eager
         self._queue = queue
         self._clock = clock
         self._slice_ns = slice_ns
@@ -64,7 +58,7 @@ class Budget:
 
     async def pause(self) -> None:
         """Let others run, then begin a new slice."""
-        if not (self._fills_idle_time and await self._is_loop_idle()):
+        if not (self._is_eager and await self._is_loop_idle()):
             async with self._queue or nullcontext():
                 await asyncio.sleep(self._rest_seconds)
         self._deadline = self._clock() + self._slice_ns

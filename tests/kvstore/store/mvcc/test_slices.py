@@ -89,7 +89,7 @@ async def test_cancelled_caller_waits_for_its_thread_to_finish() -> None:
 
 
 @pytest.mark.parametrize(("iteration_ns", "sleeps"), [(10_000, [0]), (100_000, [0, 0.001])])
-async def test_work_that_fills_idle_time_rests_only_on_a_busy_loop(
+async def test_eager_work_rests_only_on_a_busy_loop(
     monkeypatch: pytest.MonkeyPatch, iteration_ns: int, sleeps: list[float]
 ) -> None:
     slept: list[float] = []
@@ -99,5 +99,5 @@ async def test_work_that_fills_idle_time_rests_only_on_a_busy_loop(
 
     with monkeypatch.context() as patch:
         patch.setattr(asyncio, "sleep", sleep)
-        await Budget(lambda: len(slept) * iteration_ns, 1_000_000, rest=1, fills_idle_time=True).pause()
+        await Budget(lambda: len(slept) * iteration_ns, 1_000_000, rest=1, is_eager=True).pause()
     assert slept == sleeps
