@@ -27,7 +27,8 @@ WHOLE_PACKAGES = [
 # The client's part of the packages that it shares with the server.
 CLIENT_MODULES = {
     "kvstore": "__main__ discovery errors version",
-    "kvstore.cli": "client_commands help main options process replay worker worker_log worker_process worker_tasks",
+    "kvstore.cli": "client_commands conversion help main options process replay worker worker_log worker_process "
+    "worker_tasks",
     "kvstore.common": "accesses boot_clock client_urls descriptors durations event_loop hangups idempotency jitter "
     "key_ranges levels redaction reserved rpcs sizes streams timeouts transactions urls",
     "kvstore.common.queues": "offsets task_rules topics",
