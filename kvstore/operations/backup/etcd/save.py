@@ -5,7 +5,7 @@ file is made first, in the data directory. The file has no name, so it disappear
 
     pin      take a view of the store with its indexes and revisions, in one step of the event loop
     spool    read rows in slices, and write pages to the disk in a thread
-    send     256 KiB at a time, then the SHA-256 of everything
+    send     32 KiB at a time, then the SHA-256 of everything
 
 Memory holds only one page per level of the bbolt tree, the piece being written, and one bit per compacted revision
 (revisions.py). Files are made one at a time. A request is refused if too many files are being made or sent.
@@ -38,7 +38,7 @@ from kvstore.store.state.mvcc.store import MvccStore
 
 log = structlog.get_logger(__name__)
 
-BLOB_BYTES: Final = 256 << 10  # the bytes in each message to the client; etcd's 32 KiB cost both sides more
+BLOB_BYTES: Final = 32 << 10  # the bytes in each message to the client, as in etcd
 FILES_MAX: Final = 4  # maximum number of snapshot files being built or sent at once
 FILE_PREFIX: Final = "snapshot-file-"  # name prefix, for file systems without unnamed temporary files
 ROOM_BYTES: Final = DISK_RESERVE_BYTES  # disk space that must stay free

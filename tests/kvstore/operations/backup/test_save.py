@@ -134,7 +134,7 @@ def test_revision_set_behaves_like_a_sorted_set(members: set[int]) -> None:
 
 
 async def test_snapshot_is_streamed_in_etcds_format(tmp_path: Path) -> None:
-    """Blobs have a fixed size, the remaining size counts down, the file is whole sectors, and a SHA-256
+    """Blobs have at most 32 KiB, the remaining size counts down, the file is whole sectors, and a SHA-256
     comes last.
     """
     state = State(tmp_path / "s")
