@@ -94,6 +94,7 @@ _LEASE_ID: Final = Struct(">q")  # a lease id; signed, since clients may choose 
 KEY_END: Final = b"\0\x01"  # follows the escaped key in a row of `versions`
 _ZERO: Final = b"\0"
 _ESCAPED_ZERO: Final = b"\0\xff"
+_KEY_END_AT: Final = -_VERSION_TAIL.size
 _LAST_EVENT: Final = int.from_bytes(_EVENT_ROW.pack(EVENT, REVISION_MAX, SUB_MAX))
 
 pack_u64 = _U64.pack
@@ -172,7 +173,7 @@ def version_user_key(prefix: bytes) -> bytes:
 
 def latest_rows_of(versions: list[bytes]) -> list[bytes]:
     """Return the row of `latest` for the key of each row of `versions`."""
-    return [LATEST + row[1 : -_VERSION_TAIL.size].replace(_ESCAPED_ZERO, _ZERO) for row in versions]
+    return [LATEST + row[1:_KEY_END_AT].replace(_ESCAPED_ZERO, _ZERO) for row in versions]
 
 
 def event_rows_of(versions: list[bytes]) -> list[bytes]:
