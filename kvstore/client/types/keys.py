@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
-from kvstore.client.types.drafts import draft_class, untracked
+from kvstore.client.types.drafts import draft_class
 
 if TYPE_CHECKING:
     from kvstore.pb import kv_pb2, rpc_pb2
@@ -75,7 +75,7 @@ class GetResult:
 
     @classmethod
     def of(cls, message: rpc_pb2.RangeResponse, is_count_only: bool = False) -> GetResult:
-        kvs = untracked(map(KeyValue.of, message.kvs))  # a slice would keep an object for each message alive
+        kvs = tuple(map(KeyValue.of, message.kvs))  # the objects of a slice would keep the garbage collector busy
         return cls(Header.of(message.header), kvs, message.more, message.count, is_count_only)
 
 
@@ -105,7 +105,7 @@ class DeleteResult:
 
     @classmethod
     def of(cls, message: rpc_pb2.DeleteRangeResponse) -> DeleteResult:
-        return cls(Header.of(message.header), message.deleted, untracked(map(KeyValue.of, message.prev_kvs)))
+        return cls(Header.of(message.header), message.deleted, tuple(KeyValue.of(kv) for kv in message.prev_kvs))
 
 
 @dataclass(frozen=True, slots=True)

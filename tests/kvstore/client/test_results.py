@@ -1,14 +1,12 @@
 """Results that are built from drafts cannot be told from those of their constructors."""
 
 import dataclasses
-import gc
 import pickle
-import sys
 
 import pytest
 
-from kvstore.client import Change, Event, GetResult, KeyValue
-from kvstore.pb import history_pb2, rpc_pb2
+from kvstore.client import Change, Event, KeyValue
+from kvstore.pb import history_pb2
 
 KV = {"key": b"k", "value": b"v", "create_revision": 1, "mod_revision": 2, "version": 3, "lease": 4}
 MESSAGE = history_pb2.Change(event={"kv": KV}, time=5, index=6, term=7, member=8, user="ann", request_id="r", sub=9)
@@ -19,7 +17,6 @@ EVENT = Event("PUT", KeyValue(**KV), None)
     ("built", "constructed"),
     [
         (KeyValue.of(MESSAGE.event.kv), EVENT.kv),
-        (GetResult.of(rpc_pb2.RangeResponse(kvs=[KV])).kvs[0], EVENT.kv),
         (Event.of(MESSAGE.event), EVENT),
         (Change.of(MESSAGE), Change(EVENT, 5, 6, 7, 8, "ann", "r", 9)),
     ],
@@ -31,12 +28,3 @@ def test_result_is_a_frozen_dataclass_with_every_field(built, constructed):
     assert pickle.loads(pickle.dumps(built)) == dataclasses.replace(built) == constructed
     with pytest.raises(dataclasses.FrozenInstanceError):
         setattr(built, dataclasses.fields(built)[0].name, None)
-
-
-def test_keys_of_a_result_are_hidden_from_the_collector_and_still_freed():
-    [kv] = GetResult.of(rpc_pb2.RangeResponse(kvs=[KV | {"value": b"a value"}])).kvs
-    assert not gc.is_tracked(kv)
-    value = kv.value
-    references = sys.getrefcount(value)
-    del kv
-    assert sys.getrefcount(value) == references - 1
