@@ -99,6 +99,7 @@ def test_a_timeout_may_be_any_number(client: SyncClient, timeout: Any) -> None:
 def test_invalid_client_arguments_raise_the_same_errors_in_both_builds(
     client: SyncClient, arguments: Any, error: type[Exception]
 ) -> None:
+    client.get("key")  # a call that has to connect limits its timeout before the compiled code gets it
     with pytest.raises(error):
         client.get(**{"key": "key"} | arguments)
 
