@@ -2,11 +2,8 @@
 
 from collections.abc import Callable
 
-import pytest
-
 from kvstore.client import SyncClient
 from tests.e2e.calls import page
-from tests.support.builds import build_of, commit_of
 from tests.support.cluster import Cluster
 from tests.support.waiting import WAIT_SECONDS, wait_for
 
@@ -24,20 +21,3 @@ def test_leader_that_cannot_apply_hands_over_and_says_why(make_cluster: Callable
         wait_for(lambda: f"member {stuck.name} is {reason}" in page(stuck, "/readyz"))
         wait_for(lambda: 'kvstore_member_unfit{condition="stalled"} 1' in page(stuck, "/metrics"))
         wait_for(lambda: [peer.member.name for peer in client.peers().peers if reason in peer.unfit] == [stuck.name])
-
-
-@pytest.mark.long
-@pytest.mark.parametrize("old_members", [1, 2])
-def test_members_of_0_3_ignore_vitals(make_cluster: Callable[..., Cluster], old_members: int) -> None:
-    cluster = make_cluster(3)
-    for member in cluster.members[:old_members]:
-        member.wrapper = ["env", f"--chdir={build_of(commit_of('2dfad5a9'))}"]
-    with cluster:
-        for leader in cluster.members:
-            cluster.move_leader(leader)
-            for member in cluster.members:
-                with SyncClient(member.client_url, timeout=WAIT_SECONDS) as client:
-                    for _ in range(100):
-                        client.put("k", "v")
-        for member in cluster.members:
-            assert "closed the stream from" not in member.log()

@@ -17,8 +17,9 @@ from kvstore.pb import rpc_pb2, rpc_pb2_grpc
 from raft.config import Config
 from tests.e2e.calls import everything, same_hash
 from tests.e2e.short_log import FLAGS
-from tests.support.builds import build_of, commit_of
+from tests.support.builds import build_of
 from tests.support.cluster import Cluster, Member
+from tests.support.releases import previous_release
 from tests.support.waiting import wait_for
 
 MakeCluster = Callable[..., Cluster]
@@ -229,44 +230,13 @@ def test_slow_snapshot_transfer_causes_no_election_and_survives_a_kill_of_the_re
 
 
 @pytest.mark.long
-def test_snapshots_are_exchanged_with_members_of_an_earlier_build(make_cluster: MakeCluster) -> None:
-    """The earlier build cannot fetch a snapshot from followers or serve such a fetch, so the leader sends its own."""
-    try:
-        build = build_of(commit_of("59e664d"))
-    except OSError as error:
-        pytest.skip(f"machine limit: {error}")
-    cluster = make_cluster(3, flags=FLAGS)
-    new, *old = cluster.members
-    for member in old:
-        member.wrapper = ["env", f"--chdir={build}"]
-    with cluster:
-        for leader, away in ((new, old[0]), (old[1], new)):
-            if cluster.wait_leader() is not leader:
-                cluster.move_leader(leader)
-            away.kill()
-            load = Load(cluster, [member for member in cluster.members if member is not away])
-            try:
-                wait_log_gone(cluster, away, 100)
-                away.start()
-                wait_for(
-                    lambda away=away: installed(away),
-                    f"{away.name} installs a snapshot; its log:\n{away.log()[-3000:]}",
-                )
-                away.wait_ready()
-            finally:
-                load.stop()
-            for member in cluster.members:
-                assert load.acknowledged.items() <= everything(cluster, member).items()
-
-
-@pytest.mark.long
-@pytest.mark.parametrize("is_receiver_old", [False, True], ids=["from 0.5", "to 0.5"])
-def test_snapshots_are_exchanged_with_release_0_5(make_cluster: MakeCluster, is_receiver_old: bool) -> None:
-    """The receiver fetches from a follower under a leader of either release, and then gets the leader's own."""
+@pytest.mark.parametrize("is_receiver_old", [False, True], ids=["from it", "to it"])
+def test_snapshots_are_exchanged_with_the_previous_release(make_cluster: MakeCluster, is_receiver_old: bool) -> None:
+    """The receiver fetches from a follower under a leader of either release, and then from the leader."""
     cluster = make_cluster(3, flags=FLAGS)
     away, alike, other = cluster.members
     for member in cluster.members:
-        member.wrapper = ["env", f"--chdir={build_of(commit_of('446ef5fa'))}"]
+        member.wrapper = ["env", f"--chdir={build_of(previous_release())}"]
     with cluster:
         for upgraded in [other] if is_receiver_old else [away, alike]:
             upgraded.kill()
@@ -289,7 +259,8 @@ def test_snapshots_are_exchanged_with_release_0_5(make_cluster: MakeCluster, is_
             away.start()
             wait_for(lambda: installed(away), f"{away.name} installs a snapshot")
             away.wait_ready()
-            assert ("fetched a snapshot" in away.log()) == has_follower
+            [fetched] = [line for line in away.log().splitlines() if "fetched a snapshot" in line]
+            assert (f"{cluster.status(leader).header.member_id:x}" in fetched) != has_follower
             if not has_follower:
                 alike.start()
                 alike.wait_ready()
