@@ -99,5 +99,5 @@ async def _serve(reads: list[bytes]) -> bytes:
     app = Access(_pages(), Gateway(server.local, 500), hosts=frozenset({"a"}), origins=frozenset({"http://b"}))
     handover = Http1Handover(app, uploads=uploads)
     written = await Wire(handover.protocol()).exchange(reads)
-    assert (handover.connections, uploads.used) == (0, 0)
+    assert (len(handover.slots.open), uploads.used) == (0, 0)
     return written

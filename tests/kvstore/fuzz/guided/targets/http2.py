@@ -5,6 +5,7 @@ report the same events however the bytes are split into reads. The server must w
 resources after the client disconnects.
 """
 
+import gzip
 from functools import partial
 from typing import Any
 
@@ -63,12 +64,13 @@ def seeds() -> list[bytes]:
     call = request(b"/s/Call", (b"grpc-timeout", b"9S"), (b"a-bin", b"YQ"), (b"client-api-version", b"3.7"))
     chat = request(b"/s/Chat", (b"grpc-encoding", b"gzip"))
     hello = framing.frame(b"hello")
+    zipped = b"\1" + framing.frame(gzip.compress(bytes(40_000), mtime=0))[1:]  # the first byte flags compression
     sessions = [
         [(HEADERS, END_HEADERS, 1, call), (DATA, END_STREAM, 1, hello), (frames.PING, 0, 0, BANDWIDTH_PING)],
         [
             (HEADERS, frames.PADDED | frames.HAS_PRIORITY, 1, b"\1\0\0\0\0\7" + chat[:9] + b"\0"),
             (CONTINUATION, END_HEADERS, 1, chat[9:]),
-            (DATA, 0, 1, framing.compressed_frame(bytes(40_000), framing.GZIP) * 2 + hello[:7]),
+            (DATA, 0, 1, zipped * 2 + hello[:7]),
             (NEXT_READ, 0, 0, b""),
             (DATA, frames.PADDED, 1, b"\1" + hello[7:] + b"\0"),
             (frames.WINDOW_UPDATE, 0, 0, frames.uint32(70_000)),
