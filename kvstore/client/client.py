@@ -142,16 +142,13 @@ class Client(
 
     async def close(self) -> None:
         """Close all watches, views and connections, and stop renewing leases. `async with` calls this on exit."""
-        try:
-            await self._leases.finish_revocations()
-        finally:
-            self._pool.is_closed = True
-            self._membership.close()
-            while self._views:
-                await self._views.pop().close()
-            await self._watches.close()
-            await self._leases.close()
-            await self._pool.connections.close()
+        self._pool.is_closed = True
+        self._membership.close()
+        while self._views:
+            await self._views.pop().close()
+        await self._watches.close()
+        await self._leases.close()
+        await self._pool.connections.close()
 
     @overload
     def view(self, prefix: Bytes) -> View[Mapping[str, bytes]]: ...

@@ -9,7 +9,7 @@ Each stream has a task. The first `send` starts one, and the last `remove` cance
 
 import asyncio
 from collections import defaultdict
-from collections.abc import AsyncIterator, Coroutine
+from collections.abc import AsyncIterator
 from contextlib import aclosing
 from functools import partial
 from typing import Any, Final, Protocol, final
@@ -23,7 +23,6 @@ from kvstore.pb import rpc_pb2
 
 POLL_SECONDS: Final = 0.25
 STREAMS_MAX: Final = 4  # beyond this many streams without a response, the oldest is closed
-CLOSING_SECONDS: Final = 1.0  # how long a closing client waits for revocations; the leases then expire instead
 
 
 def lease_time() -> float:
@@ -82,17 +81,6 @@ class LeaseHub:
         self._tasks: dict[Resumption, asyncio.Task[None]] = {}  # the oldest first
         self._open_streams: list[_Renewals] = []
         self.resumption = Resumption(pool)  # that of the newest stream
-        self._revocations: set[asyncio.Task[object]] = set()
-
-    def revoke_behind(self, revocation: Coroutine[Any, Any, object]) -> None:
-        """Run the revocation of a lease without keys in the background."""
-        task = asyncio.create_task(revocation)
-        self._revocations.add(task)
-        task.add_done_callback(self._revocations.remove)
-
-    async def finish_revocations(self) -> None:
-        if self._revocations:
-            await asyncio.wait(self._revocations, timeout=CLOSING_SECONDS)
 
     def add(self, renewer: Renewer) -> None:
         self._by_lease[renewer.lease].append(renewer)
@@ -113,9 +101,7 @@ class LeaseHub:
             self._start(Resumption(self._pool, lambda e: e.for_renewals, is_urgent=True))
 
     async def close(self) -> None:
-        tasks = [*self._tasks.values(), *self._revocations]
-        for revocation in self._revocations:
-            revocation.cancel()
+        tasks = list(self._tasks.values())
         self._fail_all(Unavailable("the client was closed"))
         if tasks:
             await asyncio.wait(tasks)

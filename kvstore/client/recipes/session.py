@@ -58,7 +58,7 @@ class Session:
         self._is_loss_seen = False
 
         # Other modules of the client set these, which are private only to keep them out of the public API.
-        self._may_be_brief = False  # it serves one acquisition of a lock, so its first renewal and its end can wait
+        self._may_be_brief = False  # it serves one acquisition of a lock, so its first renewal can wait
         self._turns = WeakValueDictionary[bytes, asyncio.Lock]()  # by name, the right to use the session's lock key
         self._releases: dict[bytes, Callable[[], Awaitable[object]]] = {}  # the unfinished releases, by lock key
 
@@ -87,7 +87,7 @@ class Session:
         except NotFound as error:
             raise SessionLeaseNotFound(error.message) from None
         except BaseException:
-            await self._revoke(self.lease)
+            await self._revoke()
             raise
 
     async def __aexit__(
@@ -107,11 +107,7 @@ class Session:
             self._kept.lose(NotFound("the session's block has ended"))  # tells the holders in other threads
         try:
             await self._stack.aclose()
-            had_lease = None
-            if self._may_be_brief and not self._releases:  # the lock's key is gone, so nobody waits for the lease's end
-                self.client._leases.revoke_behind(self._revoke(self.lease))
-            else:
-                had_lease = await self._revoke(self.lease)
+            had_lease = await self._revoke()
         finally:
             self._is_open = False
         return may_have_expired if had_lease is None else not had_lease
@@ -141,10 +137,10 @@ class Session:
 
         self._stack.callback(asyncio.create_task(clean_up()).cancel)
 
-    async def _revoke(self, lease: int) -> bool | None:
+    async def _revoke(self) -> bool | None:
         """Revoke the lease. Return whether it still existed, or None if that is unknown."""
         try:
-            await self.client.lease_revoke(lease)
+            await self.client.lease_revoke(self.lease)
         except LeaseNotFound as error:
             return None if error.outcome_unknown else False
         except ClientError:  # the lease expires after its TTL

@@ -5,11 +5,11 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack, asynccontextmanager, nullcontext
 from contextvars import copy_context
-from unittest.mock import AsyncMock, patch
+from unittest.mock import patch
 
 import pytest
 
-from kvstore.client import Client, SyncClient, errors, keep_alive, lease_hub
+from kvstore.client import Client, SyncClient, errors, keep_alive
 from tests.compat.conformance.etcd import ETCD, Members
 from tests.kvstore.store.live import Live
 from tests.support.waiting import until
@@ -70,11 +70,7 @@ async def queued(client, count):
 
 async def assert_nothing_is_left(client):
     assert not (await client.get("a/", prefix=True)).kvs
-
-    async def has_no_lease():
-        return not (await client.leases()).ids
-
-    await until(has_no_lease)
+    assert not (await client.leases()).ids
 
 
 def lease_of(holder):
@@ -214,40 +210,13 @@ async def test_one_election_of_a_session_leads_and_can_update_its_value(client):
 async def test_uncontended_lock_takes_a_lease_two_transactions_and_a_revocation(client, monkeypatch):
     monkeypatch.setattr(keep_alive, "FIRST_RENEWAL_SECONDS", TTL)
     await enter(client.lock("a"))
-    await assert_nothing_is_left(client)
     with (
         patch.object(client._calls, "mutate", wraps=client._calls.mutate) as mutate,
         patch.multiple(client._calls, read=None, read_small=None),
         patch.object(client._leases, "send", None),
     ):
         await enter(client.lock("a"))
-        assert mutate.call_count == 3  # the block does not wait for the revocation
-        await until(lambda: not client._leases._revocations)
     assert mutate.call_count == 4
-
-
-async def test_closing_waits_for_the_revocation_of_a_released_lock(client, url, monkeypatch):
-    monkeypatch.setattr(lease_hub, "CLOSING_SECONDS", TTL)
-    async with Client(url, timeout=30) as other:
-        await enter(other.lock("a", TTL))
-    assert not (await client.leases()).ids
-
-
-async def test_closing_abandons_a_revocation_that_hangs(client, url, monkeypatch):
-    monkeypatch.setattr(lease_hub, "CLOSING_SECONDS", 0)
-    async with Client(url, timeout=30) as other:
-        monkeypatch.setattr(other, "lease_revoke", lambda _: asyncio.Event().wait())
-        await enter(other.lock("a", TTL))
-        [revocation] = other._leases._revocations
-    assert revocation.cancelled()
-    await enter(client.lock("a"))
-
-
-async def test_block_waits_for_the_revocation_if_its_key_could_not_be_deleted(client, monkeypatch):
-    async with client.lock("a", TTL):
-        monkeypatch.setattr(client, "txn", AsyncMock(side_effect=errors.PermissionDenied("denied")))
-    assert not client._leases._revocations
-    assert not (await client.get("a/", prefix=True)).kvs
 
 
 async def test_lock_that_stays_held_is_renewed(client):
