@@ -260,7 +260,7 @@ def test_snapshots_are_exchanged_with_the_previous_release(make_cluster: MakeClu
             wait_for(lambda: installed(away), f"{away.name} installs a snapshot")
             away.wait_ready()
             [fetched] = [line for line in away.log().splitlines() if "fetched a snapshot" in line]
-            assert (f"{cluster.status(leader).header.member_id:x}" in fetched) != has_follower
+            assert (f"{leader.member_id:x}" in fetched) != has_follower
             if not has_follower:
                 alike.start()
                 alike.wait_ready()
