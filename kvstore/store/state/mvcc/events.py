@@ -25,9 +25,7 @@ class AppliedEvent:
         self.key = key
         self.event = event  # the encoded mvccpb.Event, without prev_kv
         self.is_delete = is_delete
-        # The encoded KeyValue before the change, or None if the key did not exist. It is always None for an event that
-        # was read back from the store; use prev_kv() for such an event.
-        self.prev = prev
+        self.prev = prev  # the encoded KeyValue before the change, or None if the key did not exist
 
     def __eq__(self, other: object) -> bool:
         return isinstance(other, AppliedEvent) and self.event == other.event
