@@ -33,6 +33,8 @@ def pytest_configure() -> None:
     """Start the real programs, because the release's fork servers would look for its internals in today's packages."""
     import_module("tests.support.programs").program = installed_program
     import_module("tests.support.cluster").can_bear = lambda _: False
+    # The release's tests make denied calls on purpose, and do not know that members log those and slow ones.
+    import_module("tests.support.quiet.plugin").OF_A_BUSY_MACHINE += (r"^kvstore\.operations\.load\.request_log: ",)
 
 
 def pytest_runtest_setup(item: pytest.Function) -> None:

@@ -94,6 +94,7 @@ def test_eight_commands_secure_three_members_and_two_add_a_fourth(site: Machines
 
 @pytest.mark.long
 def test_documented_steps_add_a_user_replace_the_key_and_restore(site: Machines, quiet: Quiet) -> None:
+    quiet.allow("'user': 'shop'.*'event': 'permission denied'")  # the test tries what that user may not do
     site.configure(ALL)
     site.paste(ALL, "deploy#3-start")
     site.paste("m1", "deploy#3-start:2", THREE_HEALTHY)

@@ -24,6 +24,7 @@ OF_A_BUSY_MACHINE = (
     "has no stream to .*: (UNAVAILABLE|no response)",
     "a call keeps failing",
     "the shipped log is stale",
+    "'event': 'slow (request|apply)'",
 )
 
 
