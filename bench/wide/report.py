@@ -116,8 +116,6 @@ class Run:
         ratios = {build: ratios for build in self.builds if (ratios := self.ratios(build))}
         if not ratios or ETCD not in self.systems:
             return ""
-        totals = [self._totals(build) for build in ratios]
-        head = ["build", "median", "wins", "below 0.5", "below 0.5, but for a process's start"]
         lowest: dict[Row, float] = {}
         for build, of_build in ratios.items():
             for row, ratio in of_build.items():
@@ -134,7 +132,12 @@ class Run:
             for row in sorted(lowest, key=lowest.__getitem__)[:WORST]
         ]
         worst_head = ["by", "the worst rows that no process's start dominates", ETCD, *ratios, "row"]
-        return f"{markdown(head, totals)}\n\n{markdown(worst_head, worst)}\n\n{LEGEND}"
+        return f"{self.totals()}\n\n{markdown(worst_head, worst)}\n\n{LEGEND}"
+
+    def totals(self) -> str:
+        """Return each build's median and its numbers of wins and of clear losses, as the README shows them."""
+        head = ["build", "median", "wins", "below 0.5", "of these, not due to a process's start"]
+        return markdown(head, [self._totals(build) for build in self.builds if self.ratios(build)])
 
     def _totals(self, build: str) -> list[str]:
         ratios = self.ratios(build)

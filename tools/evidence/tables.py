@@ -101,6 +101,7 @@ def _noted(page: str, place: str, jobs: str, combine: Callable[..., str], head: 
 
 TABLES = [
     Table("README.md", "bench", "bench", partial(_bench, bench.headline)),
+    Table("README.md", "wide", "wide", lambda run: wide.Run.of(_figures(run)).totals()),
     Table(BENCHMARKS, "bench", "bench", lambda run: f"{_bench(bench.table, run)}\n\n{RATIOS}"),
     Table(BENCHMARKS, "wide", "wide", lambda run: wide.Run.of(_figures(run)).summary()),
     Table(BENCH, "soak", "soak", lambda run: "\n\n".join(figure["text"] for figure in _figures(run))),
