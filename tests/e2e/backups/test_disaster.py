@@ -25,12 +25,12 @@ from kvstore.operations.backup.complete.timeline import Timeline, spans, timelin
 from kvstore.pb.rpc_pb2 import PutRequest
 from tests.e2e.backups.workload import LOST_SECONDS_MAX, URL, Load, check_state
 from tests.kvstore.operations.recovery.support import put_shipped, restore, running, timelines
-from tests.support.builds import build_of, commit_of
+from tests.support.builds import build_of
 from tests.support.cluster import Cluster
+from tests.support.releases import previous_release
 from tests.support.s3 import served_bucket
 from tests.support.waiting import until, wait_for
 
-RELEASED = "099fef2"  # version 0.2.0
 FLAGS = ["--snapshot-count=200", "--log-segment-bytes=16384", "--snapshot-catchup-entries=0"]
 
 
@@ -128,7 +128,7 @@ def test_cluster_is_restored_from_the_shipped_log_after_all_disks_are_lost(
 def test_previous_and_current_release_ship_to_one_timeline_and_both_restore_it(
     make_cluster: Callable[..., Cluster], tmp_path: Path
 ) -> None:
-    old = ["env", f"--chdir={build_of(commit_of(RELEASED))}"]
+    old = ["env", f"--chdir={build_of(previous_release())}"]
     (key := tmp_path / "key").write_text("ab" * 32)
     (folder := tmp_path / "shared").mkdir()
     keys = []
