@@ -97,7 +97,7 @@ async def in_background(work: Coroutine[None, None, None]) -> AsyncIterator[asyn
 
 
 def until_held_back(function: Way) -> Way:
-    """End a way at its first refusal, which its client would wait out instead of raising it."""
+    """End a way at its first refusal, which its client may wait out instead of raising it."""
 
     @wraps(function)
     async def run(teams: Teams) -> None:
@@ -105,9 +105,12 @@ def until_held_back(function: Way) -> Way:
             with urlopen(f"{teams.metrics_url}/metrics") as response:
                 return bool(re.search(rb"(?m)^kvstore_(prefix_quota|reserve)_refusals_total\S* [1-9]", response.read()))
 
-        async with in_background(function(teams)) as running:
-            while not (running.done() or await asyncio.to_thread(is_refused)):
-                await asyncio.wait([running], timeout=0.2)
+        try:
+            async with in_background(function(teams)) as running:
+                while not (running.done() or await asyncio.to_thread(is_refused)):
+                    await asyncio.wait([running], timeout=0.2)
+        except errors.NoSpace:  # the reserve's error for work under way, which no quota refuses
+            assert is_refused()
 
     return run
 
