@@ -295,7 +295,7 @@ async def test_keepalive_detects_a_server_that_stops_responding(ends: Ends) -> N
 async def test_compressed_requests_are_accepted(ends: Ends, compression: grpc.Compression) -> None:
     """Clients may compress their requests. The server decides whether to compress its responses."""
     if ends.pair.client != GRPCIO:
-        pytest.skip("the native client does not compress")
+        pytest.skip("not applicable: the native client does not compress")
     channel = await ends.connect(unary_unary=echo, stream_stream=_chat)
     message = b"compressible " * 10_000
     call = method(channel, "unary_unary")(message, compression=compression)
