@@ -41,8 +41,8 @@ Space:
   `PermissionDenied`.
 - A task that sends a successor, an errback or a replacement waits at 93 or 98 % of the store, and one that stores its
   result at 98 %. While the store refuses all writes, a worker starts only `--without-mingle`.
-- Without `keep`, an acknowledged or purged message may be pruned after a minute if space is short. With `keep` at 0, it
-  stays for a day, and may be pruned too. A rejected message stays until it is deleted.
+- Without `keep`, an acknowledged message may be pruned after a minute if space is short. With `keep` at 0, it stays for
+  a day, and may be pruned too. A rejected message stays until it is deleted. A purged one is deleted at once.
 - `result_failure_expires` becomes the TTL of failures. `result_chord_expires` defaults to a week, or to
   `result_expires` if that is longer.
 - The prefix `celery/` has the results, chords, bindings and broadcasts.

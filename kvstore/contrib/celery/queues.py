@@ -6,7 +6,7 @@ from hashlib import sha256
 from typing import Final
 
 from kvstore.client import Client
-from kvstore.client.errors import ClientError, NotFound
+from kvstore.client.errors import ClientError, NotFound, PreconditionFailed
 from kvstore.client.task_ids import is_generated, new_id
 from kvstore.contrib.celery.options import REPUBLISH_SECONDS
 from kvstore.pb.tasks_pb2 import Task
@@ -53,11 +53,13 @@ async def count(client: Client, queue: str) -> tuple[int, int]:
 
 
 async def purge(client: Client, queue: str) -> int:
-    """Cancel the messages that no worker holds, including countdowns, and return their number."""
+    """Delete the messages that no worker holds, including countdowns, and return their number."""
 
-    async def cancel(id_: str) -> bool:
-        with suppress(NotFound):
-            return await client.tasks.cancel(id_, exact=True) == "cancelled"
+    async def delete(id_: str) -> bool:
+        with suppress(NotFound, PreconditionFailed):  # somebody else has deleted or retried it
+            if await client.tasks.cancel(id_, exact=True) == "cancelled":
+                await client.tasks.dismiss(id_, exact=True)  # a cancelled task keeps its space, even in a full store
+                return True
         return False
 
     purged = 0
@@ -65,6 +67,6 @@ async def purge(client: Client, queue: str) -> int:
         ids = [task.id async for task in client.tasks.find_all(queue=queue, state=state)]
         for start in range(0, len(ids), PURGE_BATCH):
             batch = ids[start : start + PURGE_BATCH]
-            outcomes = await asyncio.gather(*map(cancel, batch))
+            outcomes = await asyncio.gather(*map(delete, batch))
             purged += outcomes.count(True)
     return purged

@@ -12,13 +12,16 @@ from kombu.exceptions import OperationalError
 from kvstore.client import Client
 from kvstore.client.errors import (
     DeadlineExceeded,
+    NoSpace,
     Overloaded,
 )
 from kvstore.client.tasks import TaskCalls
 from kvstore.contrib.celery import clients
 from kvstore.contrib.celery.exchanges import Binding
 from kvstore.pb.tasks_pb2 import Task
+from tests.compat.celery.app import make_app
 from tests.kvstore.contrib.celery.queues import Receiver, states
+from tests.support.cluster import Cluster
 from tests.support.waiting import WAIT_SECONDS, wait_for
 
 pytestmark = pytest.mark.slow
@@ -31,7 +34,24 @@ def test_countdowns_wait_in_the_cluster_and_can_be_purged(app, client):
         assert receiver.next().headers["task"] == "soon"
         assert states(client) == {"later": "delayed", "soon": "running"}
         assert app.control.purge() == 1
-        assert states(client) == {"later": "cancelled", "soon": "running"}
+        assert states(client) == {"soon": "running"}
+
+
+def test_purge_makes_room_in_a_full_store(tmp_path):
+    with Cluster(1, tmp_path, flags=["--quota-backend-bytes=4000000"]) as cluster:
+        app = make_app(f"kvstore://{cluster.members[0].target}")
+
+        def fill():
+            for count in range(100):
+                try:
+                    app.send_task("job", ["x" * 500_000])
+                except NoSpace:
+                    return count
+            pytest.fail("the store did not fill")
+
+        count = fill()
+        assert app.control.purge() == count > 0
+        assert fill() == count
 
 
 @pytest.mark.parametrize(("is_lowest_first", "order"), [(False, [9, 5, 0]), (True, [0, 5, 9])])
@@ -90,7 +110,7 @@ def test_settled_message_is_kept_for_ten_minutes(app, monkeypatch, options, is_p
     app.conf.broker_transport_options = options
     submitted = []
 
-    async def submit(_self, tasks):
+    async def submit(_self, tasks, **_):
         submitted.extend(tasks)
 
     monkeypatch.setattr(TaskCalls, "submit", submit)
@@ -151,9 +171,9 @@ def test_lost_lease_is_a_recoverable_error(app, client):
 def test_publishing_again_after_a_lost_response_creates_one_task(app, client, monkeypatch):
     submit = TaskCalls.submit
 
-    async def lose_response(self, tasks):
+    async def lose_response(self, tasks, **options):
         monkeypatch.setattr(TaskCalls, "submit", submit)
-        await submit(self, tasks)
+        await submit(self, tasks, **options)
         raise DeadlineExceeded("no response", outcome_unknown=True)
 
     monkeypatch.setattr(TaskCalls, "submit", lose_response)
