@@ -93,7 +93,7 @@ def test_deleted_prefix_comes_back_although_kvctl_is_killed(
     cluster: Cluster, client: SyncClient, tmp_path: Path, count: int
 ) -> None:
     if cluster.kind == "etcd":
-        pytest.skip("etcd has no history")
+        pytest.skip("not applicable: etcd has no history")
     prefix = f"back{count}/"
     values = {f"{number:06}": str(number) for number in range(count)}
     endpoints = f"--endpoints={','.join(cluster.endpoints)}"
