@@ -188,7 +188,9 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "A backup of {{ $labels.job }} has failed"
-          action: "Find the cause with `kvctl task list --queue kvstore/backup`, then run `kvctl task retry`."
+          action: >-
+            Find the cause with `kvctl task list --queue kvstore/backup`, and take a backup.
+            Then clear this alert with `kvctl task dismiss --queue kvstore/backup --all`.
           runbook: docs/operations/backup-restore.md#schedule-backups
 
       - alert: KvstoreDeadLetters
@@ -197,7 +199,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The queue {{ $labels.queue }} of {{ $labels.job }} has {{ $value }} dead letters"
-          action: "Find the cause with `kvctl task list --queue {{ $labels.queue }}`, then retry or cancel them."
+          action: "Find the cause with `kvctl task list --queue {{ $labels.queue }}`, then retry or dismiss them."
           runbook: docs/operations/monitoring.md#alerts
 
       - alert: KvstoreBackupCronJobFailed  # these metrics are those of kube-state-metrics
