@@ -149,8 +149,8 @@ class Kvctl(EntryPoint):
 
 class Http(EntryPoint):
     def write(self, operation, key, argument, ttl=0, keep_ttl=False, idempotency_key=""):
-        body = {"key": encoded(key), "ttl_ms": 1000 * ttl, "keep_ttl": keep_ttl}
-        body |= {"value": encoded(argument)} if operation == "put" else {"by": argument}
+        body = {"key": encoded(key), "ttl_ms": 1000 * ttl}
+        body |= {"value": encoded(argument), "keep_ttl": keep_ttl} if operation == "put" else {"by": argument}
         is_etcds = operation == "put" and not (ttl or keep_ttl)
         self.post("kv/put" if is_etcds else f"keys/{operation}", body, idempotency_key)
 
