@@ -24,7 +24,7 @@ OF_A_BUSY_MACHINE = (
     "has no stream to .*: (UNAVAILABLE|no response)",
     "a call keeps failing",
     "the shipped log is stale",
-    "'event': 'slow (request|apply)'",
+    r"event\W+slow (request|apply)",  # a program may render its fields as a dict or as name=value
 )
 
 
