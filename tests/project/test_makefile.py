@@ -48,7 +48,7 @@ def test_the_pages_cite_only_modules_that_can_be_run() -> None:
     assert [path for path in paths if not (path.with_suffix(".py").exists() or (path / "__main__.py").exists())] == []
 
 
-@pytest.mark.parametrize("minor", [10, 11, 14, 15])
+@pytest.mark.parametrize("minor", [11, 13, 14, 15])
 def test_make_accepts_the_same_pythons_as_the_package(tmp_path: Path, minor: int) -> None:
     fake_python = tmp_path / "fake.py"
     fake_python.write_text(f"import sys\nsys.version_info = (3, {minor}, 1)\nif sys.argv[1] == '-c': exec(sys.argv[2])")

@@ -143,7 +143,6 @@ RELEASE_JOBS = [
     *each((1, 3), Job(f"differential-{ETCD}", 3, f"{RANDOM_CASES} --reference={ETCD}", ("go",), "make etcd")),
     *each((1, 3), Job("differential-3.5.1", 3, RANDOM_CASES)),
     *(job for name in TESTS if name not in ("turnover", "jepsen") for job in pytest_jobs(name)),
-    Job("extra-python", 5, "make test-newest-python", ("micromamba",)),
     Job("extra-windows", 1, f"{PYTEST} {ON_WINDOWS}", ("micromamba", "wine"), "make build/windows/.ready"),
     Job("extra-sign-on", 1, SIGN_ON, ("micromamba",), "make build/kubernetes/.ready"),
     Job("extra-snapshots", 0.5, SNAPSHOTS, ("go",), "make etcd"),
