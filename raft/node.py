@@ -33,7 +33,6 @@ from functools import partial
 from math import ceil
 from typing import Final
 
-from raft import timeouts
 from raft.apply import Applier
 from raft.changes import Changes, Configurations
 from raft.codec import size_of
@@ -271,7 +270,7 @@ class Node(Copyable):
         self.on_change.append(watch)
         self._request_transfer(to)
         try:
-            async with timeouts.timeout(self._config.core.election_ticks * self._config.tick_seconds):
+            async with asyncio.timeout(self._config.core.election_ticks * self._config.tick_seconds):
                 await watch.changed.wait()
         except TimeoutError:
             return False

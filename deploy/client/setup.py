@@ -30,7 +30,7 @@ CLIENT_MODULES = {
     "kvstore.cli": "client_commands conversion help main options process replay worker worker_log worker_process "
     "worker_tasks",
     "kvstore.common": "accesses boot_clock client_urls descriptors durations event_loop hangups idempotency jitter "
-    "key_ranges levels redaction reserved rpcs sizes streams timeouts transactions urls",
+    "key_ranges levels redaction reserved rpcs sizes streams transactions urls",
     "kvstore.common.queues": "offsets task_rules topics",
     "kvstore.member": "logs",
     "kvstore.pb": "auth_pb2 command_pb2 history_pb2 history_pb2_grpc keys_pb2 keys_pb2_grpc "

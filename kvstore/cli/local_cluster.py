@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final
 
 import grpc
 
-from kvstore.common import hangups, timeouts
+from kvstore.common import hangups
 from kvstore.member.logs import FIRST_KEYS
 from kvstore.pb import rpc_pb2, rpc_pb2_grpc
 from kvstore.rpc import make_channel
@@ -181,7 +181,7 @@ class LocalCluster:
         other_than: a member to ignore, such as a leader that has just been killed.
         """
         try:
-            async with timeouts.timeout(START_SECONDS):
+            async with asyncio.timeout(START_SECONDS):
                 while True:
                     await self.poll()
                     leader = self.leader()

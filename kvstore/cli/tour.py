@@ -16,7 +16,6 @@ from rich.console import Console
 
 from kvstore.cli.local import kvctl_command
 from kvstore.cli.local_cluster import LocalCluster, LocalError, LocalMember
-from kvstore.common import timeouts
 
 STEP_SECONDS: Final = 30.0
 
@@ -104,7 +103,7 @@ class Tour:
         """Run kvctl and show its output. Raises LocalError if it fails, or if the output does not contain `expect`."""
         process = await self._start(subcommand)
         try:
-            async with timeouts.timeout(STEP_SECONDS):
+            async with asyncio.timeout(STEP_SECONDS):
                 output, _ = await process.communicate()
         except TimeoutError:
             raise LocalError(f"`kvctl {subcommand}` did not finish within {STEP_SECONDS:.0f} s") from None
@@ -121,7 +120,7 @@ class Tour:
         assert process.stdout is not None
         output = ""
         try:
-            async with timeouts.timeout(STEP_SECONDS):
+            async with asyncio.timeout(STEP_SECONDS):
                 while expected not in output:
                     line = await process.stdout.readline()
                     if not line:

@@ -8,8 +8,6 @@ Only `kvstore worker` does this. A `Worker` inside another program leaves the fu
 
 import asyncio
 import asyncio.tasks
-import gc
-from contextvars import Context
 from typing import Any
 
 from kvstore.tasks.change import running
@@ -30,18 +28,7 @@ def _all_tasks(loop: asyncio.AbstractEventLoop | None = None) -> "set[asyncio.Ta
 
 
 def _was_started_by(attempt: object, task: "asyncio.Task[Any]") -> bool:
-    return _context(task).get(running) is attempt and not _is_library_task(task)
-
-
-def _context(task: "asyncio.Task[Any]") -> Context:
-    if hasattr(task, "get_context"):  # from Python 3.12 on
-        context: Context = task.get_context()
-        return context
-    # Python 3.11 does not expose a task's context, but the garbage collector sees the reference to it.
-    for referent in gc.get_referents(task):
-        if isinstance(referent, Context):
-            return referent
-    return Context()
+    return task.get_context().get(running) is attempt and not _is_library_task(task)
 
 
 def _is_library_task(task: "asyncio.Task[Any]") -> bool:

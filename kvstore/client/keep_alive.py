@@ -14,7 +14,6 @@ from typing import Final, Self
 from kvstore.client import types
 from kvstore.client.errors import ClientError, NotFound, Unavailable
 from kvstore.client.lease_hub import LeaseHub, lease_time
-from kvstore.common import timeouts
 from kvstore.errors import LEASE_NOT_FOUND
 from kvstore.pb import rpc_pb2
 
@@ -66,7 +65,7 @@ class KeepAlive:
 
         self.send_renewal()
         try:
-            async with timeouts.timeout(self._timeout):
+            async with asyncio.timeout(self._timeout):
                 await self._changed.wait()
         except TimeoutError:
             self.close()

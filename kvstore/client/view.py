@@ -17,7 +17,6 @@ from kvstore.client.types import Event, Header
 from kvstore.client.view_types import converter
 from kvstore.client.watch import Watch, watch_request
 from kvstore.client.watch_hub import WatchHub
-from kvstore.common import timeouts
 from kvstore.common.boot_clock import time_since_boot
 
 T = TypeVar("T")
@@ -83,7 +82,7 @@ class View(Generic[T]):
 
     async def changed(self, previous: T, timeout: float | None = None) -> T:
         """Return `value` once it is not `previous`. Raises `TimeoutError`, or `WatchCanceled` if the view is closed."""
-        async with timeouts.timeout(timeout):
+        async with asyncio.timeout(timeout):
             while self.value is previous:
                 if self not in self._open_views:
                     raise WatchCanceled("the view was closed")

@@ -21,7 +21,6 @@ from kvstore.client.calls.statuses import name_denied_keys
 from kvstore.client.errors import ClientError, Compacted
 from kvstore.client.types import Bytes, Event, Header, WatchResponse, key_range
 from kvstore.client.watch_hub import WatchHub
-from kvstore.common import timeouts
 from kvstore.pb import kv_pb2, rpc_pb2
 
 BUFFERED_EVENTS_MAX: Final = 4096  # per watch; the last response may exceed this limit
@@ -110,7 +109,7 @@ class Watch:
         self._is_entered = True
         self._hub.add(self)
         try:
-            async with timeouts.timeout(self._timeout):
+            async with asyncio.timeout(self._timeout):
                 await self._created.wait()
         except TimeoutError:
             self.close()

@@ -9,7 +9,6 @@ from functools import cached_property
 from typing import TYPE_CHECKING, Annotated, Any, Final, TypeAlias
 
 from kvstore.client.errors import ClientError, NotConnected, Unavailable
-from kvstore.common import timeouts
 from kvstore.kvctl.formats import cell, joined, write, write_json, write_table
 from kvstore.kvctl.settings import Settings, WriteOut
 
@@ -121,7 +120,7 @@ class Context:
 
         channel = make_channel(url, ChannelOptions(tls=self.tls))
         try:
-            async with timeouts.timeout(self.settings.dial_timeout):
+            async with asyncio.timeout(self.settings.dial_timeout):
                 status = await MaintenanceStub(channel).Status(StatusRequest())
             return "" if status.leader else f"{url} has no leader"
         except TimeoutError:

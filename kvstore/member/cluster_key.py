@@ -104,7 +104,7 @@ def _name(common_name: str) -> x509.Name:
 def _builder(
     subject: x509.Name, key: ec.EllipticCurvePrivateKey, until: datetime, *, is_ca: bool
 ) -> x509.CertificateBuilder:
-    """Begin a certificate with the extensions that strict verifiers, such as Python 3.13, require."""
+    """Begin a certificate with the extensions that strict verifiers, such as Python's, require."""
     usage = x509.KeyUsage(
         digital_signature=not is_ca,
         key_cert_sign=is_ca,

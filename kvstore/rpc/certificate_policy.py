@@ -4,7 +4,7 @@ TLS itself does not check these, so every listener and every peer channel does s
 certificate is revoked if its serial number is in the CRL, regardless of the CRL's dates. On the peer port the
 certificate must also match the client's address (certificate_address.py).
 
-Open connections are checked again when the files change. Python 3.11 does not tell which CA signed a connection's
+Open connections are checked again when the files change. Nothing records which CA signed a connection's
 certificate, so removing any CA closes all connections that were verified before the removal. Trusted clients reconnect.
 """
 

@@ -48,7 +48,7 @@ def reload_all() -> str:
 def client_context(cafile: Path | None = None) -> ssl.SSLContext:
     """Return a client context that behaves the same on all Python versions. `cafile` defaults to the system CAs."""
     context = ssl.create_default_context(cafile=cafile)
-    # Python 3.13 sets STRICT, which refuses certificates that etcd accepts, such as those that `openssl req` makes.
+    # Python sets STRICT, which refuses certificates that etcd accepts, such as those that `openssl req` makes.
     context.verify_flags &= ~ssl.VERIFY_X509_STRICT
     context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # as in etcd, a trusted CA need not be a root
     return context

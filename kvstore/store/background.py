@@ -4,8 +4,6 @@ import asyncio
 from collections.abc import Coroutine
 from typing import Any, final
 
-from kvstore.common import timeouts
-
 
 @final
 class Background:
@@ -31,7 +29,7 @@ class Background:
 async def is_set_within(event: asyncio.Event, seconds: float) -> bool:
     """Wait for the event, and return False if the wait times out."""
     try:
-        async with timeouts.timeout(seconds):
+        async with asyncio.timeout(seconds):
             return await event.wait()
     except TimeoutError:
         return False

@@ -15,7 +15,6 @@ import math
 from collections.abc import Callable, Coroutine
 from typing import Any, Final, NamedTuple, Protocol, final
 
-from kvstore.common import timeouts
 from kvstore.errors import LEADER_CHANGED, NO_LEADER, NOT_LEADER, STOPPED, TIMEOUT, TIMEOUT_LEADER_FAIL, KvError
 from kvstore.pb import rpc_pb2
 from kvstore.settings.config import ServerConfig
@@ -346,7 +345,7 @@ class Replica:
 async def try_linearizable(replica: Replica, seconds: float = 0) -> bool:
     """Wait briefly for the read barrier, in a call that must also work without a quorum. Return whether it passed."""
     try:
-        async with timeouts.timeout(seconds or CONFIRM_SECONDS):
+        async with asyncio.timeout(seconds or CONFIRM_SECONDS):
             await replica.linearizable()
     except (KvError, TimeoutError):
         return False

@@ -12,7 +12,7 @@ from kvstore.client.errors import ClientError, NotFound
 from kvstore.client.logs import Logger, warn
 from kvstore.client.task_states import FINISHED
 from kvstore.client.tasks import Deleted, JournalEntry, TaskInfo
-from kvstore.common import codec, timeouts
+from kvstore.common import codec
 from kvstore.tasks.connections import AppInterface, is_outage
 from kvstore.tasks.errors import TaskCancelled, TaskFailed
 
@@ -48,7 +48,7 @@ class Handle(Generic[R]):
             if seconds == 0:
                 info = await self._check_once()
             else:
-                async with timeouts.timeout(seconds):
+                async with asyncio.timeout(seconds):
                     info = await self._wait_until_finished()
         except TimeoutError:
             raise TimeoutError(f"the task {self.id} was not seen to finish within {seconds:g} s") from None

@@ -20,7 +20,6 @@ from kvstore.cli.local_cluster import (
     exit_message,
 )
 from kvstore.client.background_loop import loop_thread
-from kvstore.common import timeouts
 from kvstore.testing.network import Network
 from kvstore.testing.stores import Address
 
@@ -55,7 +54,7 @@ class Member:
         members = self._cluster.members
         running = [peer for peer in members if peer.exit_code is None]
         has_majority = len(running) > len(members) // 2
-        async with timeouts.timeout(START_SECONDS):
+        async with asyncio.timeout(START_SECONDS):
             while member.exit_code is None:
                 await member.poll()
                 if member.status is not None and (member.status.leader or not has_majority):
@@ -134,7 +133,7 @@ class Cluster:
 
     async def _wait_for_agreement(self, names: set[str]) -> None:
         """Wait until the named members agree on a leader that is one of them."""
-        async with timeouts.timeout(START_SECONDS):
+        async with asyncio.timeout(START_SECONDS):
             while True:
                 await self._cluster.poll()
                 if _have_own_leader([member for member in self._cluster.members if member.name in names]):
@@ -142,7 +141,7 @@ class Cluster:
                 await asyncio.sleep(POLL_SECONDS)
 
     async def _wait_for_leader(self) -> LocalMember:
-        async with timeouts.timeout(START_SECONDS):
+        async with asyncio.timeout(START_SECONDS):
             while True:
                 await self._cluster.poll()
                 if leader := self._cluster.leader():

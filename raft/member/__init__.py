@@ -22,7 +22,6 @@ from os import PathLike
 from pathlib import Path
 from typing import Any, Final, Generic, Self, TypeVar
 
-from raft import timeouts
 from raft.errors import ChangeRefused, ConfigError, DeadlineExceeded, Forked, NotLeader
 from raft.member.backup import Backup
 from raft.member.lifecycle import Environment, Lifecycle
@@ -176,7 +175,7 @@ class Member(Generic[S]):
         self._life.check(needs_state=not stale)
         if not stale:
             try:
-                async with timeouts.timeout(timeout):
+                async with asyncio.timeout(timeout):
                     await self._catch_up()
             except TimeoutError:
                 raise self._deadline("the read was not confirmed", False) from None
@@ -237,7 +236,7 @@ class Member(Generic[S]):
         Raises ChangeRefused if that voter is not reachable, and NotLeader if a third member leads instead of `to`.
         """
         try:
-            async with timeouts.timeout(timeout):
+            async with asyncio.timeout(timeout):
                 cluster = await self._life.ready()
                 while not self.leader or (self.is_leader and to != self.address):
                     self._life.check(needs_state=False)
@@ -282,7 +281,7 @@ class Member(Generic[S]):
             scope.reschedule(0)
 
         try:
-            async with timeouts.timeout(None) as scope:
+            async with asyncio.timeout(None) as scope:
                 watcher = asyncio.create_task(watch())
                 try:
                     yield term
@@ -295,7 +294,7 @@ class Member(Generic[S]):
 
     async def _change(self, method: str, address: str, timeout: float | None) -> None:
         try:
-            async with timeouts.timeout(timeout):
+            async with asyncio.timeout(timeout):
                 node_id = 0
                 for step in ("find", "remove") if method == "remove" else ("add",):
                     while not (found := await (await self._life.ready()).request(step, address, node_id)):  # noqa: ASYNC110

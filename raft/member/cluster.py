@@ -11,7 +11,6 @@ from collections.abc import Iterable
 from dataclasses import asdict, dataclass, field
 from typing import Any, Final, TypeVar, final
 
-from raft import timeouts
 from raft.changes import Configurations
 from raft.core.membership import encode_configuration
 from raft.errors import ChangeRefused, ConfigError, PeerRefused, ProposalDropped, Removed, Stopped
@@ -208,7 +207,7 @@ class Cluster:
     async def _call(self, address: str, *request: Any) -> Any:
         """Call the member at `address` and return its response. Raises ConnectionError."""
         try:
-            async with timeouts.timeout(self._call_seconds):
+            async with asyncio.timeout(self._call_seconds):
                 if address == self._own.address:
                     return await self._handle(*request)
                 return json.loads(await self._network.call(address, json.dumps(request).encode()))

@@ -7,7 +7,6 @@ from pathlib import Path
 from typing import Final, NamedTuple, final
 from weakref import WeakValueDictionary
 
-from raft import timeouts
 from raft.config import MIB, Config, NodeConfig
 from raft.core.status import Status
 from raft.errors import ConfigError, Corrupt, Diverged, Forked, LostEntries, Stopped
@@ -223,7 +222,7 @@ class Lifecycle:
         saved = 0
         while True:
             try:
-                async with timeouts.timeout(min(self._election_seconds, self._save_point_seconds)):
+                async with asyncio.timeout(min(self._election_seconds, self._save_point_seconds)):
                     failure = await cluster.node.wait_failed()
             except TimeoutError:
                 own = machine.sessions.get(self.outbox.node_id)

@@ -19,7 +19,6 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final, final
 
-from raft import timeouts
 from raft.config import MIB
 from raft.core.membership import decode_configuration
 from raft.errors import Diverged, RaftError, UnknownFormat
@@ -261,7 +260,7 @@ class Machine(FileStateMachine):
     async def _await_comparison(self) -> None:
         """Apply nothing while the digests are compared, or a series of failures would prolong a doubt without end."""
         try:
-            async with timeouts.timeout(COMPARISON_SECONDS):
+            async with asyncio.timeout(COMPARISON_SECONDS):
                 while self.doubt and self.expects_comparison and not self.divergence:
                     self.changed.clear()
                     await self.changed.wait()

@@ -32,7 +32,6 @@ from urllib.parse import urlsplit
 import grpc
 import grpc.aio
 
-from raft import timeouts
 from raft.codec import FRAME_BYTES_MAX, MESSAGES_MAX, encode_batch, encode_hello, reads_packed, size_of
 from raft.errors import ConfigError, MalformedMessage, PeerRefused
 from raft.failpoints import fail_async, is_armed
@@ -430,7 +429,7 @@ class _Link:
             failures = min(failures + 1, 30)
             self._retry.clear()
             try:
-                async with timeouts.timeout(backoff * jitter):
+                async with asyncio.timeout(backoff * jitter):
                     await self._retry.wait()
             except TimeoutError:
                 continue
@@ -447,7 +446,7 @@ class _Link:
         if url is None or on_unreachable is None:
             return
         try:
-            async with timeouts.timeout(BACKOFF_SECONDS_MIN):
+            async with asyncio.timeout(BACKOFF_SECONDS_MIN):
                 if url.startswith(UNIX):
                     _, writer = await asyncio.open_unix_connection(url.removeprefix(UNIX))
                 else:
@@ -469,7 +468,7 @@ class _Link:
         ended: asyncio.Task[object] | None = None
         try:
             call = channel.stream_stream(METHOD, None, None)(metadata=metadata)
-            async with timeouts.timeout(HELLO_SECONDS):
+            async with asyncio.timeout(HELLO_SECONDS):
                 hello = await call.read()
             check_hello(hello, own, self._node_id, self._transport.check_peer)
             self._encode = pack if reads_packed(hello) else encode_batch
@@ -478,7 +477,7 @@ class _Link:
             self._call = call if hasattr(call, "write_nowait") else None
             self._set_up(True)
             await self._write_frames(call, ended)
-            async with timeouts.timeout(HELLO_SECONDS):
+            async with asyncio.timeout(HELLO_SECONDS):
                 await ended
         finally:
             self._call = None

@@ -24,7 +24,6 @@ from typing import Any, Final, TypeAlias
 import grpc
 import grpc.aio
 
-from raft import timeouts
 from raft.errors import MalformedMessage
 from raft.failpoints import fail_async
 from raft.runtime import Runtime
@@ -157,7 +156,7 @@ class Sender:
 
     async def _waited_for(self, call: Awaitable[object]) -> None:
         try:
-            async with timeouts.timeout(TIMEOUT_SECONDS):
+            async with asyncio.timeout(TIMEOUT_SECONDS):
                 await call
         except TimeoutError as error:
             raise SnapshotFailed("the receiver stopped responding") from error
@@ -222,7 +221,7 @@ async def serve(
 
 async def _next(chunks: AsyncIterator[bytes]) -> bytes:
     try:
-        async with timeouts.timeout(TIMEOUT_SECONDS):
+        async with asyncio.timeout(TIMEOUT_SECONDS):
             return await anext(chunks)
     except TimeoutError as error:
         raise SnapshotFailed("the sender has stopped sending") from error

@@ -226,7 +226,6 @@ def test_repository_has_no_symbolic_links() -> None:
         ("LICENSE", "deploy/client/LICENSE"),
         ("LICENSE", "deploy/library/LICENSE"),
         ("raft/error_records.py", "kvstore/tasks/workflows/error_records.py"),
-        ("raft/timeouts.py", "kvstore/common/timeouts.py"),
     ],
 )
 def test_copy_equals_its_original(original: str, copy: str) -> None:

@@ -1,7 +1,6 @@
 """The library on an event loop whose tasks begin to run inside `create_task`."""
 
 import asyncio
-import sys
 from contextlib import AsyncExitStack
 from unittest.mock import AsyncMock
 
@@ -11,8 +10,6 @@ from raft import Member
 from tests.raft.account import Account, balance
 from tests.raft.nodes import Cluster, until
 from tests.support.ports import free_ports
-
-pytestmark = pytest.mark.skipif(sys.version_info < (3, 12), reason="not applicable: eager tasks came with Python 3.12")
 
 
 @pytest.fixture(autouse=True)

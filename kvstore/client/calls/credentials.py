@@ -16,7 +16,6 @@ from typing import Any, Final, final
 
 from kvstore.client.calls.statuses import error_of, rpc_error
 from kvstore.client.errors import Unauthenticated
-from kvstore.common import timeouts
 from kvstore.common.redaction import shown_path
 from kvstore.errors import AUTH_NOT_ENABLED, AUTH_OLD_REVISION, INVALID_AUTH_TOKEN, USER_EMPTY, Code, KvError
 from kvstore.pb.rpc_pb2 import AuthenticateRequest
@@ -61,7 +60,7 @@ class Credentials:
         """Log in if needed. Raises TimeoutError, or an AioRpcError that does not contain the password."""
         if self.is_done:
             return
-        async with timeouts.timeout(timeout), self._locks[channel]:
+        async with asyncio.timeout(timeout), self._locks[channel]:
             if not self.is_done:  # another call may have logged in while this one waited for the lock
                 self._token = await hedged(lambda: self._authenticate(channel, timeout))
                 self.is_done = True

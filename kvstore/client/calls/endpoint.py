@@ -19,7 +19,6 @@ from kvstore.client.calls.failover.budget import HedgeBudget
 from kvstore.client.calls.failover.hangs import HangDetector
 from kvstore.client.calls.statuses import error_of, not_connected, rpc_error, to_client_error
 from kvstore.client.errors import ClientError, DeadlineExceeded, NotConnected, Unavailable, Unimplemented
-from kvstore.common import timeouts
 from kvstore.common.urls import is_secure
 from kvstore.errors import AUTH_OLD_REVISION, USER_EMPTY, Code, KvError
 from kvstore.pb import history_pb2_grpc, keys_pb2_grpc, peer_pb2_grpc, quota_pb2_grpc, rpc_pb2_grpc, tasks_pb2_grpc
@@ -197,7 +196,7 @@ class Connection:
         self.balancer.reconnecting()
         self._end_link()
         try:
-            async with timeouts.timeout(timeout):
+            async with asyncio.timeout(timeout):
                 state = await self._settled_state()
         except TimeoutError:
             raise NotConnected(f"no connection to {self.url} within {timeout:.1f} s") from None
@@ -207,7 +206,7 @@ class Connection:
     async def _check_origin(self, timeout: float) -> None:
         query = partial(self.query_features, FeaturesRequest(local=True), timeout, self._anonymous_peers)
         try:
-            async with timeouts.timeout(timeout), self._origin_query:
+            async with asyncio.timeout(timeout), self._origin_query:
                 if not self._is_related:
                     await self.balancer.send_query(query)
         except TimeoutError:

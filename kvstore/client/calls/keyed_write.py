@@ -5,6 +5,7 @@ slow attempt can be hedged (hedge.py). If the client learns before the first att
 keys, the call behaves like a plain `Write`.
 """
 
+import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Final, final
@@ -26,7 +27,7 @@ from kvstore.client.errors import (
     Unavailable,
     Unimplemented,
 )
-from kvstore.common import jitter, timeouts
+from kvstore.common import jitter
 from kvstore.common.idempotency import IDEMPOTENCY_KEY, KEY_OUT_OF_TIME, RETENTION_MS
 from kvstore.errors import NOT_SUPPORTED_FOR_LEARNER, RESPONSE_DROPPED, KvError
 
@@ -129,7 +130,7 @@ class KeyedWrite(Write[Q, R]):
         if finished is not None and not self._retry_relies_on_key:
             deadline = self._loop.time() + seconds
             with suppress(TimeoutError):
-                async with timeouts.timeout(seconds / 2):  # that query may hang at one member behind a load balancer
+                async with asyncio.timeout(seconds / 2):  # that query may hang at one member behind a load balancer
                     await finished.wait()
             if self._pool.is_closed:
                 raise Unavailable(CLIENT_CLOSED)

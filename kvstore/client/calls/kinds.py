@@ -68,7 +68,7 @@ class Write(RetriedCall[Q, R]):
         dial_timeout: float,
         keys: KeySource,
     ) -> None:
-        RetriedCall.__init__(self, pool, method, request, timeout, dial_timeout)  # `super` is slow before Python 3.12
+        super().__init__(pool, method, request, timeout, dial_timeout)
         self._key_source = keys
 
     def _note_failure(self, error: ClientError, endpoint: Endpoint) -> None:

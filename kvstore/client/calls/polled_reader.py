@@ -10,8 +10,6 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any, final
 
-from kvstore.common import timeouts
-
 
 @final
 class PolledReader:
@@ -23,7 +21,7 @@ class PolledReader:
 
     async def read(self) -> Any:
         """Return the next message, or gRPC's EOF marker, which is falsy."""
-        self._read_timeout = timeouts.timeout(None)
+        self._read_timeout = asyncio.timeout(None)
         try:
             async with self._read_timeout:
                 return await self._call.read()

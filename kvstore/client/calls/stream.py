@@ -8,7 +8,6 @@ from kvstore.client.calls.endpoint import Endpoint
 from kvstore.client.calls.endpoints import EndpointPool, cancellations
 from kvstore.client.calls.statuses import rpc_error, to_client_error
 from kvstore.client.errors import CLIENT_CLOSED, DeadlineExceeded, Unavailable
-from kvstore.common import timeouts
 
 # A streamed read is resumed when its stream breaks. It raises the error instead if the stream breaks this many times
 # without delivering a new item.
@@ -29,7 +28,7 @@ class Stream:
         """Read the next message into `message`."""
         earlier_cancellations = cancellations()
         try:
-            async with timeouts.timeout(timeout):
+            async with asyncio.timeout(timeout):
                 self.message = await self._call.read()
         except asyncio.CancelledError:
             if not self._pool.was_cancelled_by_close(earlier_cancellations):

@@ -22,7 +22,6 @@ from kvstore.client.recipes.lock_base import LockBase
 from kvstore.client.recipes.lock_queue import Contender, quoted
 from kvstore.client.recipes.session import Session
 from kvstore.client.types import Bytes, Header
-from kvstore.common import timeouts
 
 LOCK_TTL: Final = 10  # seconds, as in etcdctl
 
@@ -69,7 +68,7 @@ class Lock(LockBase):
     @asynccontextmanager
     async def _limit_wait(self, began: float) -> AsyncIterator[None]:
         waited = asyncio.get_running_loop().time() - began
-        limit = timeouts.timeout(None if self._timeout is None else self._timeout - waited)
+        limit = asyncio.timeout(None if self._timeout is None else self._timeout - waited)
         try:
             async with limit:
                 yield

@@ -32,7 +32,6 @@ from kvstore.client.kv import KeysAndLeases
 from kvstore.client.recipes.session import Session, SessionLeaseNotFound
 from kvstore.client.types import Bytes, GetResult, Header, KeyValue, TxnResult, to_bytes
 from kvstore.client.watch import Watch
-from kvstore.common import timeouts
 
 _OLDEST_KEY: Any = {"prefix": True, "limit": 1, "sort_by": "create", "order": "ascend"}
 EXPIRY_MARGIN_SECONDS: Final = 0.1  # how long after the end of a key's TTL a waiter looks again
@@ -113,7 +112,7 @@ class Contender:
             predecessor = ahead.kvs[0]
             wait = partial(wait_deleted, self._client, predecessor.key, ahead.header.revision, only=None)
             with suppress(TimeoutError):
-                async with timeouts.timeout(await self._patience_with(predecessor)):
+                async with asyncio.timeout(await self._patience_with(predecessor)):
                     await self._session._retry(wait)  # a put ends the wait too, since it may take the key's lease
 
     async def _patience_with(self, ahead: KeyValue) -> float | None:

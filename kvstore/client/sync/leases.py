@@ -6,6 +6,7 @@
 Each class wraps an asyncio object, its `_target`, which lives on the event loop of a background thread.
 """
 
+import asyncio
 import threading
 from collections.abc import Callable, Coroutine, Iterator
 from functools import partial
@@ -19,7 +20,6 @@ from kvstore.client.recipes.lock_base import LockBase
 from kvstore.client.recipes.session import Session
 from kvstore.client.sync.wrappers import BlockingContext, blocking, iterate, iterating, named_like
 from kvstore.client.types import Bytes, Header, LeaseKept
-from kvstore.common import timeouts
 
 
 class _CanBeLost(Protocol):
@@ -47,7 +47,7 @@ class _Leased(BlockingContext[L], Generic[L]):
 
         async def lost() -> bool:
             try:
-                async with timeouts.timeout(timeout):
+                async with asyncio.timeout(timeout):
                     await self._target.lost()
             except TimeoutError:
                 return False

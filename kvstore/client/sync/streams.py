@@ -8,6 +8,7 @@ Each class wraps an asyncio object, its `_target`, which lives on the event loop
 `_reach()` returns that thread and the target, and raises in a forked process, which must not use either.
 """
 
+import asyncio
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from typing import Any, TypeVar
@@ -20,7 +21,6 @@ from kvstore.client.topics.gaps import PendingGap
 from kvstore.client.types import Change, Event, Message, WatchResponse
 from kvstore.client.view import T, View
 from kvstore.client.watch import Watch
-from kvstore.common import timeouts
 
 _C = TypeVar("_C", Consumer, Subscription)
 
@@ -48,7 +48,7 @@ class SyncWatch(BlockingContext[Watch]):
         """Return the next response, or None if the watch is closed."""
 
         async def arrived() -> WatchResponse | None:
-            async with timeouts.timeout(timeout):
+            async with asyncio.timeout(timeout):
                 return await anext(self._target, None)
 
         return self._loop_thread.run(arrived())

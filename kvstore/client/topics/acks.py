@@ -16,7 +16,6 @@ from kvstore.client.tasks import TaskCalls
 from kvstore.client.topics.inbox import Inbox
 from kvstore.client.topics.throttling import retry_rate_limited
 from kvstore.client.types import Message
-from kvstore.common import timeouts
 
 log = Logger("kvstore.client.consumer")
 
@@ -74,7 +73,7 @@ class AckBatcher:
         """Wait until nothing is pending, or stop sending after `timeout` seconds."""
         if self._sender is not None:
             with suppress(TimeoutError):
-                async with timeouts.timeout(timeout):
+                async with asyncio.timeout(timeout):
                     await self._sender
 
     async def _send_all(self) -> None:

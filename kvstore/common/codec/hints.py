@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from functools import lru_cache
 from itertools import chain, repeat
 from types import NoneType, SimpleNamespace, UnionType
-from typing import Any, Final, NewType, TypeVar, Union, get_args, get_origin, get_type_hints
+from typing import Any, Final, NewType, TypeAliasType, TypeVar, Union, get_args, get_origin, get_type_hints
 
 from kvstore.common.codec.models import is_model
 
@@ -54,7 +54,7 @@ def unwrap(hint: Any) -> tuple[Any, Any]:
     """Return the type behind any aliases, and that type without its parameters."""
     if isinstance(hint, NewType):
         return unwrap(hint.__supertype__)
-    if type(hint).__name__ == "TypeAliasType":  # a `type X = ...` statement; Python 3.11 lacks the class
+    if isinstance(hint, TypeAliasType):  # a `type X = ...` statement
         return unwrap(resolve(hint.__value__, {}))
     return hint, get_origin(hint) or hint
 

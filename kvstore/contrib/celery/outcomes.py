@@ -110,7 +110,7 @@ class Recorder:
             outcome.then(response)
 
     def _run(self) -> None:
-        _task_id.set(None)  # from Python 3.14 on, a thread may inherit the context
+        _task_id.set(None)  # a thread may inherit the context
         while True:
             outcome = self._waiting.get()
             _current.set(outcome)

@@ -14,7 +14,6 @@ from kvstore.client import Client, txn
 from kvstore.client.background_loop import loop_thread
 from kvstore.client.errors import ClientError, Compacted
 from kvstore.client.types import GetResult, KeyValue, TxnResult
-from kvstore.common import timeouts
 from kvstore.common.transactions import AnyTxn
 from kvstore.contrib.celery.clients import RETRY_SECONDS, client_on, is_outage
 from kvstore.pb.keys_pb2 import KeysTxnRequest
@@ -110,7 +109,7 @@ async def _first_read(client: Client, keys: Sequence[bytes], timeout: float | No
     """Like `read`, but return no values and NOT_READ if the cluster does not respond in time."""
     seconds = None if timeout is None else max(timeout, READ_SECONDS_MIN)
     try:
-        async with timeouts.timeout(seconds):
+        async with asyncio.timeout(seconds):
             return await read(client, keys)
     except TimeoutError:
         return {}, NOT_READ

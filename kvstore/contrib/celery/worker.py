@@ -19,7 +19,6 @@ from kvstore.client.errors import ClientError, NotFound, Overloaded, SessionExpi
 from kvstore.client.logs import Logger
 from kvstore.client.recipes.session import Session
 from kvstore.client.tasks.work import WorkStream
-from kvstore.common import timeouts
 from kvstore.common.queues.task_rules import CAPACITY_MAX
 from kvstore.contrib.celery.clients import RETRY_SECONDS
 from kvstore.contrib.celery.errors import for_kombu
@@ -164,7 +163,7 @@ class Worker:
         for id_ in list(self._unacknowledged):
             self.requeue(id_, is_leaving=True)
         try:
-            async with timeouts.timeout(self._ttl):
+            async with asyncio.timeout(self._ttl):
                 await asyncio.gather(*self._senders)
         except TimeoutError:
             log.warning("stopping although the cluster is unreachable; acknowledged messages may run again")

@@ -10,6 +10,7 @@
 `verbose` lists the checks, `exclude=NAME` skips one. Bodies are the same as etcd's, because scripts compare them.
 """
 
+import asyncio
 import json
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable
@@ -21,7 +22,6 @@ from starlette.responses import PlainTextResponse, Response
 from starlette.routing import Route
 
 from kvstore.audit_log.record import STREAM
-from kvstore.common import timeouts
 from kvstore.errors import LOGINS_OFF, KvError
 from kvstore.store.access import Auth
 from kvstore.store.levels.floor import Floor
@@ -149,7 +149,7 @@ class Health:
         if self._auth.is_missing:
             return LOGINS_OFF.message
         try:
-            async with timeouts.timeout(replica.config.request_timeout):
+            async with asyncio.timeout(replica.config.request_timeout):
                 await replica.linearizable()
         except KvError as error:
             return error.message

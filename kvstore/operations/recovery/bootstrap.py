@@ -22,7 +22,6 @@ from typing import Final, NamedTuple
 import structlog
 
 from kvstore.audit_log.record import operator, recording
-from kvstore.common import timeouts
 from kvstore.common.daemon_threads import in_daemon_thread
 from kvstore.common.redaction import redact_urls
 from kvstore.operations.backup.complete.archive import job_files
@@ -136,7 +135,7 @@ async def _list_backups(root: Bucket, config: ServerConfig) -> _Backups:
     """List the destination. A failure raises BootstrapError, except with --backup-on-bootstrap=warn."""
     only_warns = config.backup_on_bootstrap == "warn"
     try:
-        async with timeouts.timeout(WARN_SECONDS if only_warns else None):
+        async with asyncio.timeout(WARN_SECONDS if only_warns else None):
             return await in_daemon_thread(lambda: _find_backups(root, must_exist=not only_warns))
     except (BackupError, OSError) as error:  # TimeoutError is an OSError too
         problem = f"cannot tell whether {root.location} holds the backups of an earlier cluster"

@@ -18,7 +18,7 @@ from typing import Final, final
 
 import structlog
 
-from kvstore.common import levels, timeouts
+from kvstore.common import levels
 from kvstore.common.times import shown_ns
 from kvstore.errors import Code, KvError
 from kvstore.operations.backup.complete.bucket import Bucket
@@ -110,7 +110,7 @@ class LogShipper:
         await self._roles.stop()
         if self._progress.writer is not None:
             with suppress(TimeoutError):
-                async with timeouts.timeout(STOP_SECONDS):
+                async with asyncio.timeout(STOP_SECONDS):
                     await self._retrier.attempt(self._progress.writer.ship)
 
     async def compact(self, index: int) -> None:
@@ -147,7 +147,7 @@ class LogShipper:
         if not replica.leader_id or replica.store.feature_level < levels.FLOOR:
             return
         with suppress(KvError, TimeoutError):
-            async with timeouts.timeout(NAME_SECONDS):
+            async with asyncio.timeout(NAME_SECONDS):
                 await self._begin_timeline()
 
     async def _begin_timeline(self, replaces: str = _NO_TIMELINE) -> None:

@@ -16,7 +16,6 @@ import structlog
 
 from kvstore.audit_log.record import recording
 from kvstore.auth.table import MEMBER
-from kvstore.common import timeouts
 from kvstore.common.reserved import BACKUP_QUEUE, MEMBER_QUEUE, WORKER_LEASE
 from kvstore.errors import KvError
 from kvstore.operations.backup.complete.codec import BackupError
@@ -162,7 +161,7 @@ class MemberJobs:
         """Run the assigned jobs. Stop early if a backup has failed, or if `renewing` has found the lease gone."""
         while self._takes_jobs and not renewing.done():
             try:
-                async with timeouts.timeout(IDLE_SECONDS):
+                async with asyncio.timeout(IDLE_SECONDS):
                     delivery = await self._assigned.get()
             except TimeoutError:
                 return

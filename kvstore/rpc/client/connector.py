@@ -13,7 +13,6 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, Final, final
 
-from kvstore.common import timeouts
 from kvstore.errors import Code
 from kvstore.rpc.client.connectivity import TIMEOUT_FACTOR_MAX, Backoff, State
 from kvstore.rpc.client.dialer import Dialer, Disconnected
@@ -157,7 +156,7 @@ class Connector:
 
     async def _wait_for_calls(self, grace: float) -> None:
         with suppress(TimeoutError):
-            async with timeouts.timeout(grace):
+            async with asyncio.timeout(grace):
                 for stream in self._unfinished_streams():
                     while stream.code is None:
                         await stream.waiter()

@@ -8,7 +8,6 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from typing import Final, final
 
-from kvstore.common import timeouts
 from kvstore.rpc.address import connect, host_port, is_unix
 from kvstore.rpc.client.dialer_tls import DialerTls
 from kvstore.rpc.client.nghttp2 import Headers
@@ -65,7 +64,7 @@ class Dialer:
 
     async def dial(self, timeout: float) -> ClientSession:
         """Return a new session that has received the server's settings. A failed attempt leaves nothing open."""
-        async with timeouts.timeout(timeout):
+        async with asyncio.timeout(timeout):
             session = await self._connect()
             if self._tls is not None:
                 self._tls.admit_server(session)

@@ -19,8 +19,7 @@ class UnaryResponse(Stream):
     __slots__ = ("_is_wakeup_pending", "message", "response")
 
     def __init__(self, method: Method, timeout: float | None, metadata_headers: Headers, wait_for_ready: bool) -> None:
-        # The base class is named directly, because `super()` is slow before Python 3.12.
-        Stream.__init__(self, method, timeout, metadata_headers, wait_for_ready)
+        super().__init__(method, timeout, metadata_headers, wait_for_ready)
         self.message: bytes | None = None  # the response as received
         self.response: Any = None  # the deserialized response, once the call has succeeded
         self._is_wakeup_pending = False

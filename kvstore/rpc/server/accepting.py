@@ -12,7 +12,7 @@ from typing import Any, Final, final
 
 import structlog
 
-from kvstore.common import descriptors, timeouts
+from kvstore.common import descriptors
 from kvstore.common.descriptors import Callers
 from kvstore.rpc.certificate_policy import TLS_REFUSALS
 from kvstore.rpc.live_tls import LiveTls
@@ -148,7 +148,7 @@ class Listener:
         is_readable = asyncio.Event()
         self._loop.add_reader(connection.fileno(), is_readable.set)
         try:
-            async with timeouts.timeout(self._tls_options["ssl_handshake_timeout"]):
+            async with asyncio.timeout(self._tls_options["ssl_handshake_timeout"]):
                 await is_readable.wait()
         finally:
             self._loop.remove_reader(connection.fileno())

@@ -4,11 +4,11 @@ Suppose that a client observes an election, and this member loses contact with t
 ever. The Diversion detects this and supplies an error, which `until_diverted` raises instead of the next response.
 """
 
+import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import aclosing
 from typing import Any, final
 
-from kvstore.common import timeouts
 from kvstore.errors import KvError
 from kvstore.rpc.server.rate_limits import Sender
 from kvstore.rpc.server.rules import Diversion
@@ -44,7 +44,7 @@ class _CancelScope:
     """Lets a callback cancel a block of code. asyncio offers this only as a timeout that is made to expire."""
 
     def __init__(self) -> None:
-        self.timeout = timeouts.timeout(None)
+        self.timeout = asyncio.timeout(None)
         self.error: KvError | None = None  # why the block was cancelled
 
     def cancel(self, error: KvError) -> None:

@@ -10,11 +10,11 @@ therefore also registers its methods here.
 Cancelling the caller or closing the generator cancels the call.
 """
 
+import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import aclosing
 from typing import Any, Final, final
 
-from kvstore.common import timeouts
 from kvstore.common.memory_budget import ResponseBudget
 from kvstore.errors import Code, KvError
 from kvstore.rpc.server.base import DEADLINE_EXCEEDED, Call, CallHandler, StreamHandlerFactory
@@ -154,7 +154,7 @@ class LocalMethods:
     async def call(self, path: str, request: bytes, origin: Origin) -> bytes:
         """Call a unary method and return its response. Raises KvError."""
         try:
-            async with timeouts.timeout(origin.timeout):
+            async with asyncio.timeout(origin.timeout):
                 return await self._method(path).call(request, origin)
         except TimeoutError:
             raise DEADLINE_EXCEEDED.fresh() from None
@@ -165,7 +165,7 @@ class LocalMethods:
             deadline = Deadline(origin)
             while True:
                 try:
-                    async with timeouts.timeout(deadline.remaining):
+                    async with asyncio.timeout(deadline.remaining):
                         response = await anext(responses, None)
                 except TimeoutError:
                     raise DEADLINE_EXCEEDED.fresh() from None

@@ -20,7 +20,6 @@ import structlog
 
 from kvstore.auth.oidc import OTHER_ISSUER, UNKNOWN_KEY, OidcTokens, Verified
 from kvstore.auth.settings import OidcOptions
-from kvstore.common import timeouts
 from kvstore.common.daemon_threads import in_daemon_thread
 from kvstore.common.fsync import replace_durably
 from kvstore.errors import NOT_APPLIED, Code, KvError
@@ -117,7 +116,7 @@ class Issuer:
         last_problem = self._problem
         self._problem = ""
         try:
-            async with timeouts.timeout(FETCH_SECONDS):
+            async with asyncio.timeout(FETCH_SECONDS):
                 key_set = await in_daemon_thread(partial(_fetch_keys, self._options))
             self.tokens.use_keys(key_set)
             saved = {"issuer": self._options.issuer, "keys": key_set["keys"]}

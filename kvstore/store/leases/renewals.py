@@ -14,7 +14,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final, NamedTuple, final
 
-from kvstore.common import failpoints, timeouts
+from kvstore.common import failpoints
 from kvstore.errors import LEADER_CHANGED, STOPPED, TIMEOUT, KvError
 from kvstore.pb.command_pb2 import LeaseCheckpoints
 from kvstore.pb.rpc_pb2 import LeaseCheckpoint
@@ -93,7 +93,7 @@ class Renewer:
     async def _look_ahead(self) -> None:
         """Run a read round, and find the leases that the unapplied entries may change. Raises KvError."""
         try:
-            async with timeouts.timeout(self._replica.config.request_timeout):
+            async with asyncio.timeout(self._replica.config.request_timeout):
                 committed = await self._replica.node.read_index()
                 await self._lookahead.read_until(committed)
         except TimeoutError:

@@ -15,6 +15,7 @@ A member that is not the leader refuses before it does anything, so `call` may r
 then. If a response is lost, the call is not retried, and the caller gets an error that means "outcome unknown".
 """
 
+import asyncio
 from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Awaitable, Callable
@@ -24,7 +25,6 @@ from google.protobuf.message import DecodeError, Message
 
 from kvstore.audit_log.describe import Description
 from kvstore.audit_log.record import address_of, recording
-from kvstore.common import timeouts
 from kvstore.errors import (
     MALFORMED,
     NO_LEADER,
@@ -106,7 +106,7 @@ class LeaderCalls(ABC):
         replica = self._replica
         leader = replica.leader_id
         try:
-            async with timeouts.timeout(timeout):
+            async with asyncio.timeout(timeout):
                 try:
                     return await self._call_leader(leader, method, request, timeout)
                 except KvError as error:

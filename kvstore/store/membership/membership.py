@@ -15,7 +15,6 @@ from typing import Final, final
 
 import structlog
 
-from kvstore.common import timeouts
 from kvstore.errors import NO_LEADER, NOT_LEADER, Code, KvError
 from kvstore.pb import rpc_pb2
 from kvstore.pb.command_pb2 import MemberChange
@@ -72,7 +71,7 @@ class Membership:
         """Have the leader make the change, and wait briefly until it is applied here. Raises KvError."""
         response = ChangeMembersResponse.FromString(await self._send_to_leader(change.SerializeToString()))
         try:
-            async with timeouts.timeout(LOCAL_APPLY_SECONDS):
+            async with asyncio.timeout(LOCAL_APPLY_SECONDS):
                 await self._replica.node.wait_applied(response.index)
         except (TimeoutError, Stopped):
             log.debug("membership change is not applied locally yet", index=response.index)

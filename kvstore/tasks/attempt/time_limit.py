@@ -74,7 +74,7 @@ def _raise_if_in_thread(thread: int) -> None:
 def _release_logging_locks() -> None:
     """Release the locks of `logging` that this thread holds. Otherwise another thread would hang at its next log line.
 
-    Before Python 3.13, the exception can arrive between the `acquire` of such a lock and the `try` that releases it.
+    The exception can arrive between the `acquire` of such a lock and the block that releases it.
     """
     internals: Any = logging
     handlers = [reference() for reference in internals._handlerList.copy()]

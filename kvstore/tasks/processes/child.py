@@ -15,7 +15,6 @@ from contextlib import closing, suppress
 from typing import Any, Final, final
 
 from kvstore.client import tracing
-from kvstore.common import timeouts
 from kvstore.tasks.attempt.call import FunctionCall
 from kvstore.tasks.attempt.outcome import Failure, Outcome
 from kvstore.tasks.function import TaskFunction
@@ -72,7 +71,7 @@ class Child:
     async def load(self, function: TaskFunction[..., Any]) -> Failure | None:
         """Have the child import the function, which also proves that the child is alive. Return a failure, or None."""
         try:
-            async with timeouts.timeout(LOAD_SECONDS):
+            async with asyncio.timeout(LOAD_SECONDS):
                 await self._send(LoadRequest.of(function))
                 response: Loaded | Failure = await self._receive()
                 return response if isinstance(response, Failure) else None
@@ -138,12 +137,12 @@ class Child:
     async def _let_exit(self) -> None:
         with suppress(OSError):  # includes TimeoutError
             self._socket.shutdown(socket.SHUT_WR)  # the child exits at the end of its input
-            async with timeouts.timeout(EXIT_SECONDS):
+            async with asyncio.timeout(EXIT_SECONDS):
                 await self._wait_for_exit()
 
     async def _drain_output(self) -> None:
         with suppress(TimeoutError):
-            async with timeouts.timeout(EXIT_SECONDS):
+            async with asyncio.timeout(EXIT_SECONDS):
                 while not self._output.is_drained:  # noqa: ASYNC110 (asyncio cannot wait for a thread)
                     await asyncio.sleep(POLL_SECONDS)
 

@@ -11,7 +11,7 @@ returns its recorded outcome. So the function must do all I/O in steps. An ordin
 `kvstore.tasks.workflows.sync` instead of this module.
 
 Importing the engine changes two things in asyncio, for the event loops of runs only: `as_completed` starts its
-coroutines in their order, and on Python 3.11, `asyncio.wait_for` works as it does in later versions.
+coroutines in their order, and a lock or a queue is not bound to a run's loop.
 """
 
 from kvstore.tasks.workflows.children import Child, child

@@ -15,7 +15,6 @@ from typing import Any, Generic, ParamSpec, TypeVar, cast, final
 from kvstore.client import txn
 from kvstore.client.durations import ChangedData, Duration, InvalidOption, duration_ms
 from kvstore.client.errors import ClientError
-from kvstore.common import timeouts
 from kvstore.pb.tasks_pb2 import CANCELLED, DONE, JournalEntry, Task
 from kvstore.tasks.attempt.outcome import Failure
 from kvstore.tasks.change import current
@@ -58,7 +57,7 @@ class Child(Generic[R]):
         timeout: raise `TimeoutError` if the child has not finished in this time. The child goes on.
         """
         seconds = None if timeout is None else max(duration_ms("timeout", timeout), 1) / 1000
-        async with timeouts.timeout(seconds):
+        async with asyncio.timeout(seconds):
             outcome = await self._wait_for_outcome()
         if outcome.state == DONE:
             return cast(R, decode_or_stop(self._run, self._decode, outcome.data))

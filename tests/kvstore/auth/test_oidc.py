@@ -200,7 +200,7 @@ async def test_unknown_keys_cause_no_fetch_during_the_pause(
 
 def test_ca_is_not_checked_strictly(local: LocalIssuer, monkeypatch: pytest.MonkeyPatch) -> None:
     context = ssl.create_default_context(cafile=local.ca_file)
-    context.verify_flags |= ssl.VERIFY_X509_STRICT  # the default from Python 3.13 on
+    context.verify_flags |= ssl.VERIFY_X509_STRICT
     monkeypatch.setattr(ssl, "create_default_context", lambda **_: context)
     assert issuers._fetch_keys(options_of(local)) == local.key_set()
     assert not context.verify_flags & ssl.VERIFY_X509_STRICT

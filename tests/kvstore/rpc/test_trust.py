@@ -193,7 +193,7 @@ async def test_channel_disconnects_from_a_server_that_is_no_longer_trusted(
 async def test_certificate_chain_verification_is_the_same_on_every_python_version(
     own: Certificates, tmp_path: Path, stack: ExitStack
 ) -> None:
-    """By default, Python 3.13 demands extensions that these certificates lack, and 3.11 refuses a partial chain."""
+    """By default, Python demands extensions that these certificates lack."""
     intermediate = Authority(tmp_path, "intermediate", own.authority)
     pair = intermediate.sign("leaf")
     pair.cert.write_bytes(pair.cert.read_bytes() + intermediate.path.read_bytes())

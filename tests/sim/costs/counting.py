@@ -18,7 +18,6 @@ from tests.sim.costs.cluster import Cluster
 
 PACE_SECONDS: Final = 0.01
 REPEATS: Final = 90  # they take about a second, so the timers that fire once a second count once, whatever their phase
-_INLINED: Final = ("<listcomp>", "<setcomp>", "<dictcomp>")  # these are no calls from Python 3.12 on
 _ROW_CHANGES: Final = ("WriteBatch.put", "WriteBatch.delete", "WriteBatch.delete_range")
 _TURN: Final = SimLoop._run_once.__code__
 
@@ -69,7 +68,7 @@ async def count(cluster: Cluster, operation: Callable[[], Awaitable[object]], re
         is_product = module.startswith(("kvstore.", "raft.")) and not module.startswith("raft.testing")
         if code is _TURN:
             turn += 1
-        elif is_product and code.co_name not in _INLINED:
+        elif is_product:
             cost = costs[roles[loop.current]]
             cost.functions[f"{module}:{code.co_qualname}"] += 1
             cost.busy_turns.add((loop.current.name, turn))

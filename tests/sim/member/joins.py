@@ -15,7 +15,6 @@ from kvstore.pb.peer_pb2 import MemberView
 from kvstore.settings.config import ServerConfig
 from kvstore.store.joining import admission, auto_join, static_join
 from kvstore.store.membership.leader_calls import JOIN, MEMBERS
-from raft import timeouts
 from raft.testing.loop import Process
 from tests.sim.member.environment import Environment
 from tests.sim.member.member import Member
@@ -59,7 +58,7 @@ class PeerPorts:
             raise TIMEOUT_CONNECTION_LOST.fresh()
         answer = end.process.spawn(_answer(end.calls, method, request))
         try:
-            async with timeouts.timeout(timeout):
+            async with asyncio.timeout(timeout):
                 result: bytes | KvError = await asyncio.shield(answer)
         except TimeoutError:
             raise TIMEOUT_CONNECTION_LOST.fresh() from None

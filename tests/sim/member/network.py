@@ -12,7 +12,6 @@ from typing import Any, Final, final
 from kvstore.errors import TIMEOUT, TIMEOUT_CONNECTION_LOST, KvError
 from kvstore.store.membership.leader_calls import LeaderCalls
 from kvstore.store.replica import Replica
-from raft import timeouts
 from raft.errors import PeerRefused
 from raft.messages import Message
 from raft.snapshot import SnapshotFailed, SnapshotHeader, SnapshotReader, SnapshotReceiver, pieces
@@ -117,7 +116,7 @@ class Network:
         answer: asyncio.Future[Any] = self.loop.create_future()
         self._at_root(self._delay(), self._begin, sender, to, work, answer)
         try:
-            async with timeouts.timeout(timeout):
+            async with asyncio.timeout(timeout):
                 response = await answer
                 if isinstance(response, bytes):
                     await self.carry(sender.identity.node_id, len(response))

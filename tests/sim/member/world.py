@@ -18,7 +18,6 @@ from kvstore.store.data.directory import BootstrapError
 from kvstore.store.requests.proposal import Proposal
 from kvstore.store.state.mvcc import schema
 from kvstore.store.state.mvcc.leases import LeaseChange
-from raft import timeouts
 from raft.errors import PeerRefused
 from raft.node import Status
 from raft.testing.loop import SECOND
@@ -282,7 +281,7 @@ class World(Environment):
     async def wait(self, seconds: float) -> None:
         """Sleep, but only until the faults are over."""
         with suppress(TimeoutError):
-            async with timeouts.timeout(seconds):
+            async with asyncio.timeout(seconds):
                 await self._healed.wait()
 
     def heal(self) -> None:

@@ -11,8 +11,6 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Any, Final, final
 
-from kvstore.common import timeouts
-
 PROBE_SECONDS: Final = 0.4  # a response within this time is quick
 # After a round's first response, the other queries get this multiple of its latency, and at least PROBE_SECONDS.
 FACTOR: Final = 5
@@ -57,7 +55,7 @@ class HangDetector:
         has_response = asyncio.Event()
         queries = [asyncio.create_task(_send(query, has_response)) for query in targets + witnesses]
         try:
-            async with timeouts.timeout(PROBE_SECONDS):
+            async with asyncio.timeout(PROBE_SECONDS):
                 await has_response.wait()
         except TimeoutError:
             return  # no response is quick, so the whole cluster is slow

@@ -26,7 +26,6 @@ from kvstore.client.topics.ordered.position import Position, offset_of
 from kvstore.client.topics.ordered.redelivery import Redelivery
 from kvstore.client.topics.ordered.turn import Turn
 from kvstore.client.types import Change, Message
-from kvstore.common import timeouts
 from kvstore.common.key_ranges import contains, range_bounds
 from kvstore.pb.rpc_pb2 import Compare
 from kvstore.pb.tasks_pb2 import Task, TaskSetSubscriptionRequest
@@ -83,7 +82,7 @@ class Subscriber:
         try:
             # Ignore a failed commit: the next subscriber receives the uncommitted changes again.
             with suppress(TimeoutError, ClientError):
-                async with timeouts.timeout(self._calls.timeout):
+                async with asyncio.timeout(self._calls.timeout):
                     await self._hand_over(error)
         finally:
             self.turn.end()

@@ -12,7 +12,6 @@ from typing import Any, Final, final
 
 from google.protobuf.message import Message
 
-from kvstore.common import timeouts
 from kvstore.common.memory_budget import SMALL_BYTES, Backlog, Reservation, ResponseBudget
 from kvstore.errors import RESPONSE_DROPPED, UPLOAD_DROPPED, KvError
 from kvstore.operations.gateway.json.mapping import IN_PLACE_BYTES
@@ -97,7 +96,7 @@ def _count_elements(message: Message) -> int:
 @asynccontextmanager
 async def _backlog(budget: ResponseBudget, on_drop: Callable[[], None] | None = None) -> AsyncIterator[Backlog]:
     """Provide an empty backlog. If the budget drops it, call `on_drop`, interrupt the block, and raise Dropped."""
-    interruption = timeouts.timeout(None)  # has no deadline until `interrupt` sets one in the past
+    interruption = asyncio.timeout(None)  # has no deadline until `interrupt` sets one in the past
 
     def interrupt() -> None:
         if on_drop is not None:

@@ -5,10 +5,10 @@ Each function that returns a warning returns "" if there is none. A response has
 A request may have a *start*: a revision, a time, or "only new changes". For an existing subscription, that is a *seek*.
 """
 
+import asyncio
 from functools import partial
 from typing import Final
 
-from kvstore.common import timeouts
 from kvstore.common.key_ranges import range_bounds
 from kvstore.common.queues.task_rules import (
     BACKOFF_MAX_MS,
@@ -47,7 +47,7 @@ def starts_in_history(store: MvccStore, request: pb.TaskSetSubscriptionRequest, 
 async def missed_changes_warning(store: MvccStore, subscription: Subscription, start: int) -> str:
     key_range = range_bounds(subscription.key, subscription.range_end)
     try:
-        async with timeouts.timeout(CHECK_SECONDS):
+        async with asyncio.timeout(CHECK_SECONDS):
             return await start_warning(store, start, [key_range], partial(is_wanted, pattern_of(subscription)))
     except TimeoutError:
         return UNCHECKED

@@ -15,7 +15,6 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final, Literal, NamedTuple, Protocol, final
 
-from kvstore.common import timeouts
 from kvstore.common.descriptors import Callers, ceiling, http1_ceiling
 from kvstore.errors import Code
 from kvstore.rpc.server.accepting import Refusals
@@ -147,7 +146,7 @@ class Slots:
         for connection in list(self.open):
             connection.shutdown()
         try:
-            async with timeouts.timeout(grace):
+            async with asyncio.timeout(grace):
                 while self.open:
                     self._empty.clear()
                     await self._empty.wait()

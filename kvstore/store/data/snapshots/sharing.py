@@ -12,7 +12,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final, final
 
-from kvstore.common import failpoints, timeouts
+from kvstore.common import failpoints
 from kvstore.errors import TOO_MANY_REQUESTS, Code, KvError
 from kvstore.pb.peer_pb2 import OpenStateRequest, OpenStateResponse, ReadStateRequest, ReadStateResponse
 from kvstore.store.data.snapshots.snapshot_reader import FolderReader
@@ -96,7 +96,7 @@ class StateSource:
             await self._replica.linearizable()
             return
         try:
-            async with timeouts.timeout(self._replica.config.request_timeout):
+            async with asyncio.timeout(self._replica.config.request_timeout):
                 await self._replica.node.wait_applied(index)
         except TimeoutError:
             raise BEHIND.fresh() from None

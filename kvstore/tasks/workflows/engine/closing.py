@@ -7,7 +7,6 @@ from typing import Final
 
 from kvstore.client.errors import ClientError
 from kvstore.client.logs import Logger
-from kvstore.common import timeouts
 from kvstore.pb.tasks_pb2 import JournalEntry
 from kvstore.tasks.workflows.engine.actions import Actions
 from kvstore.tasks.workflows.engine.entry_request import EntryRequest
@@ -33,7 +32,7 @@ async def shut_down(loop: RunLoop, actions: Actions, requests: Iterable[EntryReq
 
     # Most runs have nothing left to wait for, and save the cost of a timer.
     may_take_time = unfinished or loop.branches.live
-    time_limit = timeouts.timeout(CLOSE_SECONDS) if may_take_time else nullcontext()
+    time_limit = asyncio.timeout(CLOSE_SECONDS) if may_take_time else nullcontext()
     try:
         with suppress(TimeoutError):
             async with time_limit:
@@ -51,7 +50,7 @@ async def record_steps(journal: Journal, entries: Iterable[JournalEntry]) -> Non
         if entry.key in journal.index.first_number_by_key:
             return
         try:
-            async with timeouts.timeout(RECORD_SECONDS):
+            async with asyncio.timeout(RECORD_SECONDS):
                 await journal.write(entry)
         except (TimeoutError, RunStopped, ClientError):
             log.warning("could not record an interrupted step", task=journal.store.id, step=entry.name)

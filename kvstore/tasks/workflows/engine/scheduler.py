@@ -18,7 +18,6 @@ from functools import partial
 from itertools import count, islice
 from typing import Final, final
 
-from kvstore.common import timeouts
 from kvstore.pb.tasks_pb2 import JournalEntry, Suspension
 from kvstore.tasks.attempt.outcome import Failure
 from kvstore.tasks.workflows.engine.actions import ACTIONS_MAX
@@ -101,7 +100,7 @@ class Scheduler:
     async def _wait_for_change(self, seconds: float) -> bool:
         """Wait until something wakes the run. Returns False if the time has run out first."""
         try:
-            async with timeouts.timeout(seconds):
+            async with asyncio.timeout(seconds):
                 return await self.run.changed.wait()
         except TimeoutError:
             return False

@@ -106,7 +106,7 @@ class StepCall:
         await journal.write(failure_entry)
 
     def _is_interrupted(self, error: BaseException) -> bool:
-        """`cancelling` alone does not tell: before Python 3.13, a `TaskGroup` that fails may leave it at 1."""
+        """`cancelling` alone does not tell, since the step's own code may have cancelled its task and gone on."""
         task = asyncio.current_task()
         if task is None or not task.cancelling():
             return False

@@ -7,7 +7,6 @@ from contextlib import nullcontext
 from functools import partial
 from typing import Any
 
-from kvstore.common import timeouts
 from kvstore.tasks.change import Attempt, running
 from kvstore.tasks.django import check_async_connections
 from kvstore.tasks.workflows.run import Run
@@ -23,7 +22,7 @@ async def call_step_function(
     """
     running.set(attempt)
     seconds = timeout_ms / 1000
-    limit = timeouts.timeout(seconds) if seconds else None
+    limit = asyncio.timeout(seconds) if seconds else None
     longest_wait = math.inf if grace is None else grace
     interrupted_thread: asyncio.Future[Any] | None = None
 

@@ -225,8 +225,7 @@ class Branches:
     def _recorded_wait_for_name(self, parent: Branch, arguments: list[object]) -> str:
         """Return the name that the coroutine of `asyncio.wait_for` has in the journal, or "" if it has none yet.
 
-        The name is another one on Python 3.11, where ordering.py replaces the function. A run keeps the name of its
-        journal, so that it can move between versions of Python.
+        Releases up to 0.7 recorded another name on Python 3.11. A run keeps the name of its journal.
         """
         if not self._wait_for_name:
             for name in _WAIT_FOR_NAMES:

@@ -143,7 +143,7 @@ def released_entries():
 
 
 def name_wait_for(monkeypatch, name):
-    """Give `asyncio.wait_for` the name that it has on some version of Python."""
+    """Give `asyncio.wait_for` the name that it has in the journals of some releases."""
     monkeypatch.setattr(asyncio.wait_for, "__code__", asyncio.wait_for.__code__.replace(co_name=name))
 
 

@@ -94,9 +94,7 @@ class Plain:
         return name
 
     async def with_timeout(self, coroutine, seconds):
-        """This is `asyncio.wait_for` since Python 3.12. That of 3.11 abandons its task when it is cancelled twice."""
-        async with asyncio.timeout(seconds):
-            return await coroutine
+        return await asyncio.wait_for(coroutine, seconds)
 
     def as_completed(self, coroutines, timeout):
         """Start them in their order, which is one of those that a set may have."""
