@@ -111,7 +111,7 @@ def _run(options: argparse.Namespace, rows: list[Row]) -> tuple[list[Result], bo
 
     try:
         event_loop()(measure())
-    except (KeyboardInterrupt, asyncio.CancelledError):
+    except KeyboardInterrupt, asyncio.CancelledError:
         print("\ninterrupted; the results so far are kept")
         return results, False
     finally:

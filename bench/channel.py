@@ -61,7 +61,7 @@ class Stream:
 
     __slots__ = ("_channel", "_id", "_messages", "ended", "received", "status")
 
-    def __init__(self, channel: "Channel", number: int, received: Received, ended: Ended) -> None:
+    def __init__(self, channel: Channel, number: int, received: Received, ended: Ended) -> None:
         self._channel = channel
         self._id = number
         self.received = received

@@ -239,7 +239,7 @@ class Members:
         """Return a member's status, or None if the member does not respond in time."""
         try:
             answer = await self.ask(number, STATUS_PATH, b"", seconds)
-        except (OSError, CallFailedError, TimeoutError):
+        except OSError, CallFailedError, TimeoutError:
             return None
         found = pb.StatusResponse.FromString(answer)
         header = found.header

@@ -258,7 +258,7 @@ def main() -> int:
         with tempfile.TemporaryDirectory(prefix="soak-") as folder, tempfile.TemporaryDirectory() as local:
             event_loop()(measure(Path(folder), Path(local)))
         is_complete = True
-    except (KeyboardInterrupt, asyncio.CancelledError):
+    except KeyboardInterrupt, asyncio.CancelledError:
         print("\ninterrupted; the results so far are kept")
     except (RefusedError, RuntimeError, ssl.SSLError) as error:
         print(f"stopped: {error}", file=sys.stderr)

@@ -46,7 +46,7 @@ async def add_item(user: str, item: str) -> str:
             return run_id
         except NotCommitted:  # the key has changed
             continue
-        except (errors.PreconditionFailed, errors.NotFound):  # the run was cancelled before it could delete its key
+        except errors.PreconditionFailed, errors.NotFound:  # the run was cancelled before it could delete its key
             if not (await app.client.txn([txn.value(key).equals(run_id)], [txn.delete(key)])).succeeded:
                 await asyncio.sleep(0.1)
 

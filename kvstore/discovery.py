@@ -51,7 +51,7 @@ def find_members(
     raise DiscoveryError(f"there is no SRV record {' or '.join(record_name for record_name, _ in queries)}")
 
 
-def _resolver(dns: str) -> "Resolver":
+def _resolver(dns: str) -> Resolver:
     from dns.resolver import NoResolverConfiguration, Resolver
 
     if not dns:
@@ -75,14 +75,14 @@ def _resolver(dns: str) -> "Resolver":
     return resolver
 
 
-def _query(resolver: "Resolver", record_name: str) -> list[str]:
+def _query(resolver: Resolver, record_name: str) -> list[str]:
     """Return HOST:PORT of each record, ordered by priority and weight."""
     from dns.exception import DNSException
     from dns.resolver import NXDOMAIN, NoAnswer
 
     try:
         response: Any = resolver.resolve(record_name, "SRV", lifetime=QUERY_SECONDS, search=False)
-    except (NXDOMAIN, NoAnswer):
+    except NXDOMAIN, NoAnswer:
         return []
     except DNSException as error:  # https records may exist, so do not fall back to http
         raise DiscoveryError(f"could not look up the SRV record {record_name}: {error}") from None

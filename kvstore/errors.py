@@ -45,7 +45,7 @@ class KvError(Exception):
         self.code = code
         self.message = message
 
-    def fresh(self) -> "KvError":
+    def fresh(self) -> KvError:
         """Return a copy of this error to raise.
 
         Python extends an exception's traceback each time it is raised. Raising a shared constant would therefore keep

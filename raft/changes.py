@@ -99,7 +99,7 @@ class Changes:
 
 def _resolve(
     first: tuple[Index, Configuration, bytes],
-    future: "asyncio.Future[None]",
+    future: asyncio.Future[None],
     configurations: Configurations,
     applied: Index,
 ) -> None:

@@ -89,12 +89,12 @@ class SnapshotInstaller(SnapshotReceiver):
         logger.info("%x is receiving the snapshot at %s from %x", self._node_id, header.meta, header.sender)
         return arrival
 
-    def check(self, arrival: "_Arrival") -> None:
+    def check(self, arrival: _Arrival) -> None:
         """Raises SnapshotFailed when this transfer has been replaced by a newer one, or the node has stopped."""
         if self._stopped or arrival is not self._arrival:
             raise SnapshotFailed("the node has stopped" if self._stopped else "a newer snapshot has begun")
 
-    async def write(self, arrival: "_Arrival", name: str, offset: int, data: bytes) -> None:
+    async def write(self, arrival: _Arrival, name: str, offset: int, data: bytes) -> None:
         await self._pace.spend(len(data))
         async with self._writing:
             self.check(arrival)
@@ -105,7 +105,7 @@ class SnapshotInstaller(SnapshotReceiver):
             except OSError as error:
                 raise SnapshotFailed(f"{self._node_id:x} cannot store the snapshot: {error}") from error
 
-    async def finish(self, arrival: "_Arrival") -> None:
+    async def finish(self, arrival: _Arrival) -> None:
         async with self._writing:
             self.check(arrival)
             writer = arrival.writer
@@ -139,7 +139,7 @@ class SnapshotInstaller(SnapshotReceiver):
         if not self._stopped:
             await asyncio.shield(self._runtime.run_aside(writer.discard))
 
-    def abandon(self, arrival: "_Arrival") -> None:
+    def abandon(self, arrival: _Arrival) -> None:
         if arrival is self._arrival:
             self._arrival = None
 
@@ -196,7 +196,7 @@ class SnapshotInstaller(SnapshotReceiver):
 class PendingSnapshot:
     """A completely received snapshot."""
 
-    def __init__(self, message: InstallSnapshot, received: ReceivedSnapshot, done: "asyncio.Future[None]") -> None:
+    def __init__(self, message: InstallSnapshot, received: ReceivedSnapshot, done: asyncio.Future[None]) -> None:
         self.message = message
         self.received = received
         self.done = done  # the future that `finish` waits for

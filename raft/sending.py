@@ -141,7 +141,7 @@ class SnapshotSender:
             self._closing.add(closing)
             closing.add_done_callback(self._closing.discard)
 
-    async def _close(self, tasks: list[asyncio.Task[None]], kept: "_Kept | None") -> None:
+    async def _close(self, tasks: list[asyncio.Task[None]], kept: _Kept | None) -> None:
         await asyncio.gather(*tasks, return_exceptions=True)
         if kept is not None:
             try:
@@ -209,7 +209,7 @@ class SnapshotSender:
             self._ended.append(peer)
         self._wake()
 
-    async def _take(self, raw: RawNode) -> "_Kept":
+    async def _take(self, raw: RawNode) -> _Kept:
         """Return the snapshot that all transfers share, creating it if needed. Cancellation does not stop that."""
         if self._kept is not None:
             return self._kept
@@ -217,7 +217,7 @@ class SnapshotSender:
             self._taking = asyncio.get_running_loop().create_task(self._open(raw))
         return await asyncio.shield(self._taking)
 
-    async def _open(self, raw: RawNode) -> "_Kept":
+    async def _open(self, raw: RawNode) -> _Kept:
         if self._taking is None:  # an eager task starts before `_take` has stored it
             await asyncio.sleep(0)
         self._pin = raw.applied_index  # keep the log from here on: the snapshot will have at least this index

@@ -47,7 +47,7 @@ class Sleeper:
     It can be awaited again and again. Each sleep has a future of its own, which is done once the task is woken.
     """
 
-    _sleep: "_Sleep"
+    _sleep: _Sleep
     _loop: asyncio.AbstractEventLoop
     _context: Context | None = None  # the task's
 
@@ -69,7 +69,7 @@ class Sleeper:
         self.is_due = True
         return self
 
-    def __await__(self) -> Generator[Any, None, None]:
+    def __await__(self) -> Generator[Any]:
         if self._context is None:
             self._loop = asyncio.get_running_loop()
         self._sleep = _Sleep(loop=self._loop)
@@ -110,7 +110,7 @@ class _Sleep(asyncio.Future[None]):
     __slots__ = ("sleeper",)
     sleeper: Sleeper
 
-    def add_done_callback(self, callback: Callable[["_Sleep"], object], /, *, context: Context | None = None) -> None:
+    def add_done_callback(self, callback: Callable[[_Sleep], object], /, *, context: Context | None = None) -> None:
         sleeper = self.sleeper
         if sleeper._resume_task is not None or self.done():
             super().add_done_callback(callback, context=context)

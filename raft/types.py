@@ -127,7 +127,7 @@ class Configuration(Copyable):
         return _COUNTS.pack(*[len(group) for group in groups]) + Struct(f"<{len(ids)}Q").pack(*ids)
 
     @staticmethod
-    def unpack(data: Bytes) -> "tuple[Configuration, bytes]":
+    def unpack(data: Bytes) -> tuple[Configuration, bytes]:
         """Return the configuration and the bytes after it. Raises ValueError. The IDs are not validated."""
         data = as_bytes(data)
         if len(data) < _COUNTS.size:

@@ -80,7 +80,7 @@ def caplog(caplog: pytest.LogCaptureFixture) -> Iterator[pytest.LogCaptureFixtur
 
 
 @pytest.fixture(scope="session")
-def certificates(tmp_path_factory: pytest.TempPathFactory) -> "Certificates":
+def certificates(tmp_path_factory: pytest.TempPathFactory) -> Certificates:
     """TLS certificates that all tests share. A test must not modify them."""
     from tests.support.certificates import Certificates
 

@@ -91,7 +91,7 @@ async def _prepared(part: Part, name: str, target: str, effort: Effort, python: 
 
 
 @contextlib.asynccontextmanager
-async def submitting(system: "System", effort: Effort) -> AsyncIterator[Turn]:
+async def submitting(system: System, effort: Effort) -> AsyncIterator[Turn]:
     """Measure the tasks that one client submits per second, while no worker runs."""
 
     async def turn() -> Numbers:
@@ -103,7 +103,7 @@ async def submitting(system: "System", effort: Effort) -> AsyncIterator[Turn]:
 
 
 @contextlib.asynccontextmanager
-async def completing(system: "System", effort: Effort, *, at_once: int) -> AsyncIterator[Turn]:
+async def completing(system: System, effort: Effort, *, at_once: int) -> AsyncIterator[Turn]:
     """Measure the tasks that a worker starts per second, from a backlog that was submitted while it was paused."""
     rate = 0.0
 

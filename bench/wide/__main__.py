@@ -90,7 +90,7 @@ def main() -> int:
             results = report.read(options.show)
         else:
             measure(options, results)
-    except (KeyboardInterrupt, asyncio.CancelledError):
+    except KeyboardInterrupt, asyncio.CancelledError:
         code = 130
 
     run = Run.of(results)

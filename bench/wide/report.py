@@ -34,7 +34,7 @@ class Run:
     figures: dict[Row, dict[str, Result]]  # by row and system
 
     @classmethod
-    def of(cls, results: list[Result]) -> "Run":
+    def of(cls, results: list[Result]) -> Run:
         return cls({Row(**result["row"]): result["systems"] for result in results})
 
     @cached_property

@@ -37,7 +37,7 @@ class Row:
     def title(self) -> str:
         return self.what.format(f"{self.size:,}") + (f", {self.callers} callers" if self.callers > 1 else "")
 
-    def at_both_sizes(self, keys: int) -> list["Row"]:
+    def at_both_sizes(self, keys: int) -> list[Row]:
         """Return the row at each of its sizes, of which a number of keys is at most that of the store."""
         large = self.size if self.size == MEGABYTE else min(self.size, keys)
         return [replace(self, size=large // 10), replace(self, size=large)] if large else [self]

@@ -191,5 +191,5 @@ def _decode_password_hash(hashed: str) -> bytes | None:
     """Decode a bcrypt hash from base64, which etcd's log uses too. Return None if the base64 is malformed."""
     try:
         return b64decode(hashed, validate=True)
-    except (binascii.Error, ValueError):
+    except binascii.Error, ValueError:
         return None

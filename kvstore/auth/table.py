@@ -105,7 +105,7 @@ class AuthTable:
         return f"AuthTable(enabled={self.enabled}, revision={self.revision}, {len(self.users)} users)"
 
     @classmethod
-    def from_rows(cls, rows: Iterable[tuple[bytes, bytes]]) -> "AuthTable":
+    def from_rows(cls, rows: Iterable[tuple[bytes, bytes]]) -> AuthTable:
         """Build the table from its stored rows. Raises struct.error or DecodeError if a row is corrupt."""
         enabled = False
         revision = 1

@@ -137,7 +137,7 @@ def _readable(line: str) -> str:
         fields = json.loads(line)
         details = " ".join(f"{key}={value}" for key, value in fields.items() if key not in FIRST_KEYS)
         return f"{fields['level']}: {fields['msg']} {details}".rstrip()
-    except (ValueError, KeyError, TypeError, AttributeError):
+    except ValueError, KeyError, TypeError, AttributeError:
         return line
 
 
@@ -233,7 +233,7 @@ def check_ports(size: int, base_port: int) -> None:
             probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             try:
                 probe.bind((HOST, port))
-            except (OSError, OverflowError):
+            except OSError, OverflowError:
                 raise LocalError(
                     f"port {port} is in use; stop the program that listens there, or use another --base-port "
                     f"(the cluster uses {2 * size} consecutive ports)"

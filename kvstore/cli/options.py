@@ -12,7 +12,7 @@ if TYPE_CHECKING:
     from kvstore.settings.values import Setting  # not part of the client package
 
 
-def option(setting: "Setting", *more_names: str, of: type = str) -> Parameter:
+def option(setting: Setting, *more_names: str, of: type = str) -> Parameter:
     """Build the typer option for a setting.
 
     An omitted option is None, so that the environment or a file can supply the value.

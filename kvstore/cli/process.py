@@ -28,6 +28,6 @@ def end(code: int) -> NoReturn:
         for stream in (sys.stdout, sys.stderr):
             if stream is not None:  # None if the shell closed the stream
                 stream.flush()
-    except (OSError, ValueError):
+    except OSError, ValueError:
         sys.exit(code)  # a normal exit lets Python report the failed flush
     os._exit(code)

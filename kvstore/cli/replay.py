@@ -48,7 +48,7 @@ def replay(
     raise typer.Exit(1 if counts["astray"] else 0)
 
 
-async def _check(app: "App", queues: list[str]) -> Counter[str]:
+async def _check(app: App, queues: list[str]) -> Counter[str]:
     """Print each run that is not ok, and return the number of runs by verdict."""
     from kvstore.tasks.workflows.check import check_runs
 

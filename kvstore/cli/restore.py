@@ -156,7 +156,7 @@ def _member_config(name: str, data_dir: Path | None, cluster: str | None, token:
         _fail(str(error), _USAGE_ERROR)
 
 
-def _parse_target(at: str | None, before_index: int | None) -> "Target":
+def _parse_target(at: str | None, before_index: int | None) -> Target:
     """Return where the restore stops. An empty `Target` restores all that the source has."""
     from kvstore.operations.recovery.point_in_time import Target
 
@@ -176,7 +176,7 @@ def _parse_target(at: str | None, before_index: int | None) -> "Target":
     return Target(time=last_nanosecond(revision_or_time))
 
 
-def _check_target(path: str, kind: SourceKind, target: "Target", timeline: str) -> None:
+def _check_target(path: str, kind: SourceKind, target: Target, timeline: str) -> None:
     """Exit with a usage error if an option does not apply to this kind of source."""
     if kind == "shipped log":
         return

@@ -150,7 +150,7 @@ def _split_location(location: str) -> tuple[str, str]:
     return module, variable or "app"
 
 
-def find_app(location: str) -> "App":
+def find_app(location: str) -> App:
     """Import and return the app named by MODULE:APP. Raises BadParameter if there is no such app."""
     from kvstore.tasks import App
 

@@ -68,7 +68,7 @@ def _add_fields(_logger: object, _method: str, event: Any) -> Any:
     try:
         if extra:
             json.dumps(extra, default=repr)
-    except (TypeError, ValueError):  # the line must be logged even if `extra` has a cycle or a non-JSON key
+    except TypeError, ValueError:  # the line must be logged even if `extra` has a cycle or a non-JSON key
         extra = {str(key): repr(value) for key, value in extra.items()}
     if getattr(record, "kvstore_task_id", ""):
         extra.update(task=record.kvstore_task_id, name=record.kvstore_task_name, attempt=record.kvstore_task_attempt)
@@ -80,7 +80,7 @@ def _unpacked(event: dict[str, Any]) -> dict[str, Any]:
     text = event["event"]
     try:
         fields: dict[str, Any] = json.loads(text) if isinstance(text, str) and text.startswith("{") else {}
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return event
     key = next((key for key in ("event", "msg", "message") if key in fields), None)
     if key is None:

@@ -18,7 +18,7 @@ def isolate() -> None:
     asyncio.all_tasks = _all_tasks
 
 
-def _all_tasks(loop: asyncio.AbstractEventLoop | None = None) -> "set[asyncio.Task[Any]]":
+def _all_tasks(loop: asyncio.AbstractEventLoop | None = None) -> set[asyncio.Task[Any]]:
     tasks = asyncio.tasks.all_tasks(loop)  # the original function, which the patch leaves in this module
     attempt = running.get(None)  # a context variable, which is unset outside of task functions
     if attempt is None:
@@ -27,11 +27,11 @@ def _all_tasks(loop: asyncio.AbstractEventLoop | None = None) -> "set[asyncio.Ta
     return {task for task in tasks if task is current or _was_started_by(attempt, task)}
 
 
-def _was_started_by(attempt: object, task: "asyncio.Task[Any]") -> bool:
+def _was_started_by(attempt: object, task: asyncio.Task[Any]) -> bool:
     return task.get_context().get(running) is attempt and not _is_library_task(task)
 
 
-def _is_library_task(task: "asyncio.Task[Any]") -> bool:
+def _is_library_task(task: asyncio.Task[Any]) -> bool:
     """Return whether kvstore or grpc started the asyncio task.
 
     The client starts background tasks on demand. They inherit the context of the attempt that first needed them, but

@@ -57,7 +57,7 @@ class Permission:
     range_end: bytes  # empty for a single key; a NUL byte for all keys from `key` on
 
     @staticmethod
-    def of(message: PermissionMessage) -> "Permission":
+    def of(message: PermissionMessage) -> Permission:
         return Permission(_NAMES.get(message.permType, "read"), message.key, message.range_end)
 
 
@@ -79,7 +79,7 @@ class Access:
     readable: tuple[tuple[bytes, bytes], ...]  # pairs of key and range_end, in order
 
     @staticmethod
-    def of(message: AccessResponse) -> "Access":
+    def of(message: AccessResponse) -> Access:
         readable = tuple([(permission.key, permission.range_end) for permission in message.readable])
         return Access(message.workers_need_write, tuple(message.queue_readers), readable)
 

@@ -165,14 +165,14 @@ class Client(
         return View(self, to_bytes(prefix), model, self._views)
 
     @cached_property
-    def auth(self) -> "AuthCalls":
+    def auth(self) -> AuthCalls:
         """The calls that manage users, roles and permissions."""
         from kvstore.client.auth import AuthCalls
 
         return AuthCalls(self._calls, self._pool.credentials)
 
     @cached_property
-    def tasks(self) -> "TaskCalls":
+    def tasks(self) -> TaskCalls:
         """The low-level calls for tasks, queues, schedules and consumer groups. See also `kvstore.tasks`."""
         from kvstore.client.tasks import TaskCalls
 

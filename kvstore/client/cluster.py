@@ -170,7 +170,7 @@ class ClusterCalls:
 
     async def snapshot(
         self, endpoint: str | None = None, *, stale: bool = False, timeout: float = SNAPSHOT_TIMEOUT_SECONDS
-    ) -> AsyncGenerator[types.SnapshotPart, None]:
+    ) -> AsyncGenerator[types.SnapshotPart]:
         """Stream a snapshot of a member. Concatenate the `blob` of each part to obtain the snapshot file.
 
         endpoint: the address of the member, or None for any member.
@@ -197,7 +197,7 @@ class ClusterCalls:
 
     async def backup(
         self, endpoint: str | None = None, *, stale: bool = False, timeout: float = 60.0
-    ) -> AsyncGenerator[types.SnapshotPart, None]:
+    ) -> AsyncGenerator[types.SnapshotPart]:
         """Stream a complete, unencrypted backup of a member. Concatenate the `blob` of each part to obtain the file.
 
         endpoint: the address of the member, or None for any member.

@@ -47,5 +47,5 @@ def _number(value: object) -> float | None:
         return None
     try:
         return float(value)
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         return None

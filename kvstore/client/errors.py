@@ -117,7 +117,7 @@ class MessagesPruned(RevisionError):
         self.first_revision = first_revision
         self.last_revision = last_revision
 
-    def __reduce__(self) -> tuple[type["MessagesPruned"], tuple[str, int, int]]:
+    def __reduce__(self) -> tuple[type[MessagesPruned], tuple[str, int, int]]:
         return type(self), (self.subscription, self.first_revision, self.last_revision)
 
 

@@ -55,7 +55,7 @@ def warn(text: str, category: type[KvstoreWarning] = KvstoreWarning) -> None:
 
 
 @lru_cache(maxsize=1024)
-def log_once(log: "Logger", event: str, **fields: object) -> None:
+def log_once(log: Logger, event: str, **fields: object) -> None:
     """Log a warning only once. `lru_cache` skips later calls with the same arguments."""
     log.warning(event, **fields)
 

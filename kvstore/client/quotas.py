@@ -31,7 +31,7 @@ class PrefixQuota:
     finished_bytes: int = 0  # the size of the completed and cancelled tasks
 
     @classmethod
-    def of(cls, message: pb.PrefixQuota) -> "PrefixQuota":
+    def of(cls, message: pb.PrefixQuota) -> PrefixQuota:
         return cls(
             prefix=message.prefix,
             max_bytes=message.max_bytes,
@@ -57,7 +57,7 @@ class UserQuota:
     rate_limited: int  # the requests that this member has refused since it started
 
     @classmethod
-    def of(cls, message: pb.UserQuota) -> "UserQuota":
+    def of(cls, message: pb.UserQuota) -> UserQuota:
         return cls(
             user=message.user,
             max_requests_per_second=message.max_requests_per_second,
@@ -79,7 +79,7 @@ class TopicLimits:
     keep_keys: bool = False  # whether the cluster never deletes the topic's keys
 
     @classmethod
-    def of(cls, message: pb.TopicLimits) -> "TopicLimits":
+    def of(cls, message: pb.TopicLimits) -> TopicLimits:
         return cls(message.topic, message.max_age_ms / 1000, message.max_bytes, message.max_messages, message.keep_keys)
 
 
@@ -93,7 +93,7 @@ class ClusterLimits:
     backup_log_retention: float  # in seconds; 0 if no member has shipped the log
 
     @classmethod
-    def of(cls, message: pb.ClusterLimits) -> "ClusterLimits":
+    def of(cls, message: pb.ClusterLimits) -> ClusterLimits:
         return cls(message.quota_bytes, message.reclaims, message.backup_log_retention_ms / 1000)
 
 

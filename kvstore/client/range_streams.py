@@ -72,7 +72,7 @@ class ResumableRange:
         self._header = (SKIP_EXPIRED, "true" if skips_expired else "false")
         self._cursor = RangeCursor(request)  # narrows `request` in place, so that `_open` asks only for unread keys
 
-    async def chunks(self) -> AsyncGenerator[Sequence[kv_pb2.KeyValue], None]:
+    async def chunks(self) -> AsyncGenerator[Sequence[kv_pb2.KeyValue]]:
         """Yield the keys of each message."""
         while True:
             stream = await self._open()

@@ -362,7 +362,7 @@ _FIELDS: Final[dict[type, str]] = {
 }
 
 _NumberField: TypeAlias = Literal["version", "create_revision", "mod_revision", "lease"]
-_TARGETS: Final[dict[_NumberField, "rpc_pb2.Compare.CompareTarget.ValueType"]] = {
+_TARGETS: Final[dict[_NumberField, rpc_pb2.Compare.CompareTarget.ValueType]] = {
     "version": rpc_pb2.Compare.VERSION,
     "create_revision": rpc_pb2.Compare.CREATE,
     "mod_revision": rpc_pb2.Compare.MOD,
@@ -414,7 +414,7 @@ class _Number(_Comparable):
     key: bytes
     range_end: bytes
 
-    def _is(self, result: "rpc_pb2.Compare.CompareResult.ValueType", number: int) -> rpc_pb2.Compare:
+    def _is(self, result: rpc_pb2.Compare.CompareResult.ValueType, number: int) -> rpc_pb2.Compare:
         compare = rpc_pb2.Compare(result=result, target=_TARGETS[self.field], key=self.key, range_end=self.range_end)
         setattr(compare, self.field, number)
         return compare
@@ -439,7 +439,7 @@ class _Value(_Comparable):
     key: bytes
     range_end: bytes
 
-    def _is(self, result: "rpc_pb2.Compare.CompareResult.ValueType", data: Bytes) -> rpc_pb2.Compare:
+    def _is(self, result: rpc_pb2.Compare.CompareResult.ValueType, data: Bytes) -> rpc_pb2.Compare:
         return rpc_pb2.Compare(
             result=result,
             target=rpc_pb2.Compare.VALUE,

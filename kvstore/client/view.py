@@ -35,7 +35,7 @@ class View(Generic[T]):
     revision: int = 0  # the newest revision at which the prefix is known to have had `value`
     error: ClientError | None = None  # why `value` is not being updated, such as `InvalidValue` or `Unavailable`
 
-    def __init__(self, client: KeysAndLeases, prefix: bytes, model: Any, open_views: "set[View[Any]]") -> None:
+    def __init__(self, client: KeysAndLeases, prefix: bytes, model: Any, open_views: set[View[Any]]) -> None:
         self._client = client
         self._prefix = prefix
         self._convert = converter(prefix, model)

@@ -65,6 +65,6 @@ def _reinterpret(node: Any, location: tuple[Any, ...], problem: str) -> bool:
         return False
     try:
         parent[name] = json.loads(node or "null") if isinstance(node, str) else [node[str(i)] for i in range(len(node))]
-    except (ValueError, KeyError):
+    except ValueError, KeyError:
         return False
     return True

@@ -56,10 +56,10 @@ class ResponseBudget:
         self.backlogs: dict[Backlog, float] = {}
 
     @staticmethod
-    def unlimited() -> "ResponseBudget":
+    def unlimited() -> ResponseBudget:
         return ResponseBudget(sys.maxsize)
 
-    def for_uploads(self) -> "ResponseBudget":
+    def for_uploads(self) -> ResponseBudget:
         """Return a separate budget of half the size."""
         return ResponseBudget(self.limit // 2)
 

@@ -96,7 +96,7 @@ def parse_point(text: str, now: datetime) -> int | datetime:
         point = _parse_revision_or_time(" ".join(text.lower().split()), now)
     except _Ambiguous as error:
         raise ValueError(f"{text!r} {error}") from None
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         raise ValueError(f"{text!r} is not a revision or a time; use {EXAMPLES}") from None
     if isinstance(point, datetime) and point > now + _CLOCK_SKEW_MAX:
         raise ValueError(f"{text!r} is in the future: {shown(point)}")

@@ -32,7 +32,7 @@ IdempotencyKey: TypeAlias = Annotated[
     ),
 ]
 # These two tables map the values of --sort-by and --order to the client's arguments. "" is an omitted option.
-SORT_BY: "Final[dict[str, SortBy]]" = {
+SORT_BY: Final[dict[str, SortBy]] = {
     "": "key",
     "key": "key",
     "version": "version",
@@ -40,7 +40,7 @@ SORT_BY: "Final[dict[str, SortBy]]" = {
     "modify": "mod",
     "value": "value",
 }
-ORDERS: "Final[dict[str, Order]]" = {"": "none", "ascend": "ascend", "descend": "descend"}
+ORDERS: Final[dict[str, Order]] = {"": "none", "ascend": "ascend", "descend": "descend"}
 _LEASE_IDS: Final = range(-(2**63), 2**63)
 
 

@@ -46,7 +46,7 @@ class Context:
         return self.write_out is WriteOut.TABLE
 
     @property
-    def tls(self) -> "ChannelTls | None":
+    def tls(self) -> ChannelTls | None:
         from kvstore.rpc import ChannelTls
 
         settings = self.settings
@@ -63,7 +63,7 @@ class Context:
         )
 
     @cached_property
-    def client(self) -> "Client":
+    def client(self) -> Client:
         """The client for --endpoints. It is created on first use, and closed when the subcommand returns."""
         return self.new_client()
 
@@ -71,7 +71,7 @@ class Context:
         if "client" in vars(self):  # the cached property has created the client
             await self.client.close()
 
-    def new_client(self, endpoints: tuple[str, ...] | None = None) -> "Client":
+    def new_client(self, endpoints: tuple[str, ...] | None = None) -> Client:
         # Importing Client from the package `kvstore.client` would load the modules of all its calls, which is slower.
         from kvstore.client.client import Client
 

@@ -60,12 +60,12 @@ def is_protected(key: bytes, *prefixes: bytes) -> bool:
     return is_internal(key) and not any(is_internal(prefix + b"/") for prefix in prefixes)
 
 
-def pages(client: "Client", prefix: bytes, revision: int) -> AsyncIterator[Sequence[KeyValue]]:
+def pages(client: Client, prefix: bytes, revision: int) -> AsyncIterator[Sequence[KeyValue]]:
     """Yield all keys under the prefix in order, in pages of limited size."""
     return range_pages(client, KeyRange.of_prefix(prefix), revision)
 
 
-async def range_pages(client: "Client", keys: KeyRange, revision: int) -> AsyncIterator[Sequence[KeyValue]]:
+async def range_pages(client: Client, keys: KeyRange, revision: int) -> AsyncIterator[Sequence[KeyValue]]:
     """Prefer a stream, since each `get` of a page counts all the keys that follow it."""
     try:
         async for page in in_pages(client.get_stream(*keys, revision=revision)):
@@ -88,7 +88,7 @@ async def in_pages(kvs: AsyncIterable[KeyValue]) -> AsyncIterator[Sequence[KeyVa
     yield page
 
 
-async def _get_pages(client: "Client", keys: KeyRange, revision: int) -> AsyncIterator[Sequence[KeyValue]]:
+async def _get_pages(client: Client, keys: KeyRange, revision: int) -> AsyncIterator[Sequence[KeyValue]]:
     key, end = keys
     limit = PAGE_KEYS_FIRST
     while True:
@@ -103,7 +103,7 @@ async def _get_pages(client: "Client", keys: KeyRange, revision: int) -> AsyncIt
         limit = max(1, min(PAGE_KEYS_MAX, PAGE_BYTES // mean_bytes))
 
 
-async def read_deadlines(client: "Client", keys: Sequence[bytes]) -> dict[bytes, float | None]:
+async def read_deadlines(client: Client, keys: Sequence[bytes]) -> dict[bytes, float | None]:
     """Return when each key expires by this machine's clock, or None if it has no TTL. Deleted keys are left out."""
     from kvstore.client import txn
 
@@ -115,7 +115,7 @@ async def read_deadlines(client: "Client", keys: Sequence[bytes]) -> dict[bytes,
             result = await client.txn(then=[txn.ttl(key) for key in batch])
         except errors.Unimplemented:  # etcd has no TTLs
             return dict.fromkeys(keys)
-        except (errors.RequestTooLarge, errors.TooManyOperations):
+        except errors.RequestTooLarge, errors.TooManyOperations:
             if batch_size == 1:
                 raise
             batch_size //= 2  # the server has lower limits, so repeat with fewer keys

@@ -49,7 +49,7 @@ async def all_targets(context: Context, cluster: bool) -> tuple[tuple[str, ...],
 
 
 async def query_each(
-    context: Context, urls: tuple[str, ...], request: Callable[["Client", str], Awaitable[R]]
+    context: Context, urls: tuple[str, ...], request: Callable[[Client, str], Awaitable[R]]
 ) -> list[tuple[str, R | ClientError]]:
     """Send the request to all URLs concurrently, and return each URL with its response or its error."""
     async with context.new_client(urls) as client:

@@ -117,7 +117,7 @@ def run_reporting(
         return report(usage(str(error)))
     except Failure as failure:
         return report(failure)
-    except (KeyboardInterrupt, asyncio.CancelledError):
+    except KeyboardInterrupt, asyncio.CancelledError:
         return ExitCode.INTERRUPTED
     except BrokenPipeError:
         # The reading process, such as `head`, has exited. Prevent the flush at exit from failing too.

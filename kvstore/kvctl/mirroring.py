@@ -41,7 +41,7 @@ class Change(NamedTuple):
     previous: KeyValue | None = None  # what the change has replaced; the history omits it
 
     @classmethod
-    def of(cls, event: Event) -> "Change":
+    def of(cls, event: Event) -> Change:
         return cls(event.kv.mod_revision, event.kv, is_put=event.type != "DELETE", previous=event.prev_kv)
 
 

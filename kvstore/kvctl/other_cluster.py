@@ -21,7 +21,7 @@ def other_cluster(
     cacert: Path | None = None,
     cert: Path | None = None,
     key: Path | None = None,
-) -> "Client":
+) -> Client:
     """Return a client with the context's credentials, unless the URL has its own. `name` begins the error messages."""
     return Context(other_settings(context.settings, name, endpoints, cacert, cert, key)).new_client()
 

@@ -365,5 +365,5 @@ def _unescape(escape: re.Match[str]) -> bytes:
 
     try:
         return chr(int(short_code or long_code, 16)).encode()
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         raise Failure(f"{escape.string}: {escape[0]} is not a character") from None

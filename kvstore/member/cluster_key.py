@@ -58,7 +58,7 @@ class ClusterKey:
         try:
             key = load_pem_private_key(content, password=None)
             authorities = x509.load_pem_x509_certificates(content)
-        except (ValueError, TypeError, UnsupportedAlgorithm):
+        except ValueError, TypeError, UnsupportedAlgorithm:
             raise not_a_key from None
         if not isinstance(key, ec.EllipticCurvePrivateKey) or key.public_key() != authorities[0].public_key():
             raise not_a_key

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 log = structlog.get_logger("kvstore")
 
 
-async def open_admin(config: ServerConfig, server: KvServer, lag: LoopLag | None) -> "AdminSocket | None":
+async def open_admin(config: ServerConfig, server: KvServer, lag: LoopLag | None) -> AdminSocket | None:
     if config.admin_socket is None or lag is None:
         return None
     from kvstore.operations.admin_socket import AdminSocket
@@ -32,7 +32,7 @@ async def open_admin(config: ServerConfig, server: KvServer, lag: LoopLag | None
     return admin
 
 
-def open_tracing(config: ServerConfig, server: KvServer, rpc: RpcServer) -> "Tracing | None":
+def open_tracing(config: ServerConfig, server: KvServer, rpc: RpcServer) -> Tracing | None:
     if config.tracing is None:
         return None
     try:

@@ -62,13 +62,13 @@ def _make_certificate(files: TlsFiles, hosts: list[str]) -> None:
     _write(files.cert_file, certificate.public_bytes(serialization.Encoding.PEM))
 
 
-def private_pem(key: "EllipticCurvePrivateKey") -> bytes:
+def private_pem(key: EllipticCurvePrivateKey) -> bytes:
     from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
     return key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
 
 
-def alternative_name(host: str) -> "GeneralName":
+def alternative_name(host: str) -> GeneralName:
     from cryptography import x509
 
     try:

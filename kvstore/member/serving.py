@@ -148,7 +148,7 @@ def _make_ports(config: ServerConfig, server: KvServer, rpc_implementation: str)
     return rpc, http
 
 
-async def _load_http(config: ServerConfig, server: KvServer, rpc: RpcServer) -> "Handovers":
+async def _load_http(config: ServerConfig, server: KvServer, rpc: RpcServer) -> Handovers:
     await asyncio.to_thread(importlib.import_module, "kvstore.member.http")  # it takes 80 ms or more
     from kvstore.member.http import make_handovers
 

@@ -161,7 +161,7 @@ def _string_field(request: Request, name: str) -> str:
     return value
 
 
-def _task_line(task: "asyncio.Task[Any]") -> str:
+def _task_line(task: asyncio.Task[Any]) -> str:
     """Return the name of a task's coroutine and the line at which it waits."""
     frames = task.get_stack(limit=1)
     coroutine = task.get_coro()

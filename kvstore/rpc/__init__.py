@@ -80,7 +80,7 @@ def _is_native(implementation: str | None) -> bool:
     return (implementation or default_implementation()) == "native"
 
 
-def make_server(options: ServerOptions | None = None, implementation: str | None = None) -> "RpcServer":
+def make_server(options: ServerOptions | None = None, implementation: str | None = None) -> RpcServer:
     """Create a server that is not listening yet. Call this on the event loop that will run the server."""
     if _is_native(implementation):
         from kvstore.rpc.server.native import NativeServer

@@ -79,7 +79,7 @@ async def _is_named(host: str, names: list[str]) -> bool:
 async def _look_up(function: Callable[[str], list[str]], text: str) -> list[str]:
     try:
         return await asyncio.get_running_loop().run_in_executor(_THREADS, function, text)
-    except (OSError, ValueError):  # ValueError means that the name is malformed
+    except OSError, ValueError:  # ValueError means that the name is malformed
         return []
 
 

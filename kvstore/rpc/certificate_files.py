@@ -16,13 +16,13 @@ if TYPE_CHECKING:
 log = LazyLogger(__name__)
 
 
-def read_certificates(file: Path) -> list["Certificate"]:
+def read_certificates(file: Path) -> list[Certificate]:
     """Return none if they cannot be parsed: OpenSSL decides whether a file is usable. Raises OSError."""
     from cryptography import x509
 
     try:
         return x509.load_pem_x509_certificates(file.read_bytes())
-    except (ValueError, x509.InvalidVersion):
+    except ValueError, x509.InvalidVersion:
         return []
 
 
@@ -48,7 +48,7 @@ def check_authorities(ca_file: Path, cert_file: Path | None) -> None:
             )
 
 
-def _has(certificate: "Certificate", kind: type["ExtensionType"]) -> bool:
+def _has(certificate: Certificate, kind: type[ExtensionType]) -> bool:
     return any(isinstance(extension.value, kind) for extension in certificate.extensions)
 
 
@@ -73,7 +73,7 @@ class Expiry:
         if self._loaded is not None and self._loaded.not_valid_after_utc < datetime.now(UTC):
             _warn_once(self._file, self._loaded.not_valid_after_utc)
 
-    def _problem(self, certificate: "Certificate") -> str:
+    def _problem(self, certificate: Certificate) -> str:
         """Return why the certificate is not valid now, or ""."""
         now = datetime.now(UTC)
         if now < certificate.not_valid_before_utc:

@@ -32,7 +32,7 @@ _GRPC_RECEIVE_BYTES_MAX: Final = 4 * 1024 * 1024
 _GRPC_PING_INTERVAL_MS: Final = 300_000
 
 
-def _unlimited_budget() -> "ResponseBudget":
+def _unlimited_budget() -> ResponseBudget:
     from kvstore.common.memory_budget import ResponseBudget  # imported late, because the client wheel lacks it
 
     return ResponseBudget.unlimited()
@@ -65,9 +65,9 @@ class ServerOptions:
     relays: int = 0  # the number of processes that own the sockets and terminate TLS
     measure_calls: bool = False  # measure the duration of unary calls for /metrics
     # The memory budget for unread responses. It is unlimited on the peer port, since Raft bounds its own messages.
-    responses: "ResponseBudget" = field(default_factory=_unlimited_budget, compare=False)
+    responses: ResponseBudget = field(default_factory=_unlimited_budget, compare=False)
     # The memory budget for partly received requests. It is unlimited on the peer port.
-    uploads: "ResponseBudget" = field(default_factory=_unlimited_budget, compare=False)
+    uploads: ResponseBudget = field(default_factory=_unlimited_budget, compare=False)
 
     @property
     def receive_bytes_max(self) -> int:
@@ -75,7 +75,7 @@ class ServerOptions:
         return self.max_request_bytes + REQUEST_OVERHEAD_BYTES
 
     @classmethod
-    def of_grpc(cls, arguments: list[tuple[str, Any]], tls: ServerTls | None = None) -> "ServerOptions":
+    def of_grpc(cls, arguments: list[tuple[str, Any]], tls: ServerTls | None = None) -> ServerOptions:
         """Create options from gRPC channel arguments. Unknown arguments are ignored."""
         message_bytes = dict(arguments).get(_GRPC_NAMES["receive_bytes_max"], _GRPC_RECEIVE_BYTES_MAX)
         defaults = {
@@ -111,7 +111,7 @@ class ChannelOptions:
     tls: ChannelTls | None = None  # for https:// targets
 
     @classmethod
-    def of_grpc(cls, arguments: list[tuple[str, Any]], tls: ChannelTls | None = None) -> "ChannelOptions":
+    def of_grpc(cls, arguments: list[tuple[str, Any]], tls: ChannelTls | None = None) -> ChannelOptions:
         """Create options from gRPC channel arguments. Unknown arguments are ignored."""
         defaults = {"receive_bytes_max": _GRPC_RECEIVE_BYTES_MAX}
         return cls(**defaults | _fields(cls, arguments), tls=tls)

@@ -30,7 +30,7 @@ _OPENSSL: Final = {
 }
 
 
-def openssl_names(names: "list[str] | tuple[str, ...]") -> tuple[str, ...]:
+def openssl_names(names: list[str] | tuple[str, ...]) -> tuple[str, ...]:
     """Return the OpenSSL names of the TLS 1.2 suites, in order. Raises ValueError with the first unknown name."""
     for name in names:
         if name not in _OPENSSL and name not in TLS_1_3:

@@ -110,7 +110,7 @@ def has_data(data_dir: Path) -> bool:
     """Whether a member has been bootstrapped in this directory (store/data/directory.py)."""
     try:
         return json.loads((data_dir / "member.json").read_bytes())["bootstrapped"] is True
-    except (OSError, ValueError, KeyError, TypeError):
+    except OSError, ValueError, KeyError, TypeError:
         return False
 
 

@@ -11,7 +11,7 @@ class Background:
         # The loop holds tasks only weakly, so keep them here. A dict preserves order, for repeatable simulations.
         self._running: dict[asyncio.Task[None], None] = {}
 
-    def start(self, work: Coroutine[Any, Any, None]) -> "asyncio.Task[None]":
+    def start(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         task = asyncio.get_running_loop().create_task(work)
         self._running[task] = None
         task.add_done_callback(self._running.pop)

@@ -347,6 +347,6 @@ async def try_linearizable(replica: Replica, seconds: float = 0) -> bool:
     try:
         async with asyncio.timeout(seconds or CONFIRM_SECONDS):
             await replica.linearizable()
-    except (KvError, TimeoutError):
+    except KvError, TimeoutError:
         return False
     return True

@@ -157,7 +157,7 @@ class Machine(StateMachine):
         cpu_before = self._cpu_clock()
         try:
             await self._applier.apply(list(entries))
-        except (OSError, StoreError):
+        except OSError, StoreError:
             raise  # the disk is at fault, not the entry
         except Exception as error:
             error.add_note(f"while applying log entry {self._applier.current_index}: see {RECOVERY_PAGE}")

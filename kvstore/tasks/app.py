@@ -123,7 +123,7 @@ class App:
     @overload
     def task(self, function: Callable[P, R], /) -> TaskFunction[P, R]: ...
     @overload
-    def task(self, /, *, name: str = "", isolated: bool = False, **options: Unpack[TaskOptions]) -> "TaskDecorator": ...
+    def task(self, /, *, name: str = "", isolated: bool = False, **options: Unpack[TaskOptions]) -> TaskDecorator: ...
     def task(
         self,
         function: Callable[..., Any] | None = None,
@@ -151,7 +151,7 @@ class App:
     @overload
     def workflow(
         self, /, *, name: str = "", isolated: bool = False, **options: Unpack[TaskOptions]
-    ) -> "TaskDecorator": ...
+    ) -> TaskDecorator: ...
     def workflow(
         self,
         function: Callable[..., Any] | None = None,

@@ -53,7 +53,7 @@ class _LoopClient(Client):
         with suppress(StopIteration):
             self._closer.asend(None).send(None)  # runs the generator up to its `yield`, without an `await`
 
-    async def _close_at_shutdown(self) -> AsyncGenerator[None, None]:
+    async def _close_at_shutdown(self) -> AsyncGenerator[None]:
         pid = os.getpid()
         try:
             yield
@@ -72,7 +72,7 @@ class Connections:
         # A forked child keeps its parent's clients, because closing their sockets would disturb the parent.
         self._clients: dict[_ProcessAndLoop, _LoopClient] = {}
 
-    def separate(self) -> "Connections":
+    def separate(self) -> Connections:
         """Return an independent set of connections to the same cluster."""
         return Connections(self._endpoints, self._options)
 

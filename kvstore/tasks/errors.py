@@ -66,7 +66,7 @@ class FailedTask:
     attempts: int  # 0 if the task never started
 
     @staticmethod
-    def of(handler: Task) -> "FailedTask | None":
+    def of(handler: Task) -> FailedTask | None:
         """Return the task for which `handler` runs, or None if that is no failure handler."""
         if not handler.HasField("failure"):
             return None

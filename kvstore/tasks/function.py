@@ -63,7 +63,7 @@ class TaskFunction(Generic[P, R]):
         """The name of the queue to which tasks are submitted."""
         return self._template.queue or "default"
 
-    def using(self, **options: Unpack[TaskOptions]) -> "TaskFunction[P, R]":
+    def using(self, **options: Unpack[TaskOptions]) -> TaskFunction[P, R]:
         """Return a copy with other options, as in `app.submit(thumbnail.using(delay=60), "cat.png")`."""
         variant = copy(self)
         variant._options = {**self._options, **options}

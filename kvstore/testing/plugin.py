@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 
 @pytest.fixture(scope="session")
-def _kvstores() -> "Iterator[Stores]":
+def _kvstores() -> Iterator[Stores]:
     from kvstore.testing.stores import Stores
 
     with Stores() as stores:
@@ -28,13 +28,13 @@ def _kvstores() -> "Iterator[Stores]":
 
 
 @pytest.fixture(name="kvstore")
-def fixture_kvstore(_kvstores: "Stores") -> "Address":
+def fixture_kvstore(_kvstores: Stores) -> Address:
     """The address of a new, empty store, for any etcd client."""
     return _kvstores.next()
 
 
 @pytest.fixture(name="kvstore_cluster")
-def fixture_kvstore_cluster() -> "Iterator[Cluster]":
+def fixture_kvstore_cluster() -> Iterator[Cluster]:
     """A new three-member cluster whose processes the test can kill, pause and partition."""
     from kvstore.testing.cluster import Cluster
 

@@ -201,7 +201,7 @@ class Cluster:
             return self.is_running and cluster_id == own.cluster_id and await self._change(method, address, node_id)
         except (ConfigError, OSError) as error:
             return str(error)
-        except (ProposalDropped, Stopped):  # another change is in progress, or the leader has changed
+        except ProposalDropped, Stopped:  # another change is in progress, or the leader has changed
             return False
 
     async def _call(self, address: str, *request: Any) -> Any:

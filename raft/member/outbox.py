@@ -46,7 +46,7 @@ def records(data: bytes, offset: int = 0) -> Iterator[tuple[int, bytes, bytes]]:
 class PendingCommand:
     sequence: int
     data: bytes
-    outcome: "asyncio.Future[bytes | Exception | None]"  # the encoded outcome, an exception, or None at the deadline
+    outcome: asyncio.Future[bytes | Exception | None]  # the encoded outcome, an exception, or None at the deadline
     term: Term | None  # the term to which the command is bound
     is_sent: bool = False
 

@@ -27,7 +27,7 @@ SECOND: Final = 1_000_000_000  # all times are nanoseconds
 MILLISECOND: Final = 1_000_000
 TURNS_MAX: Final = 100_000  # report a livelock if more callbacks than this run without time advancing
 
-_PROCESS: contextvars.ContextVar["Process"] = contextvars.ContextVar("process")
+_PROCESS: contextvars.ContextVar[Process] = contextvars.ContextVar("process")
 
 
 class Stuck(Exception):
@@ -38,7 +38,7 @@ class Stuck(Exception):
 class Process:
     """One process of a member, from its start until it dies. The root process runs the simulation and never dies."""
 
-    def __init__(self, loop: "SimLoop", name: str, begins_at: int = 0) -> None:
+    def __init__(self, loop: SimLoop, name: str, begins_at: int = 0) -> None:
         self.name = name
         self.alive = True
         self.paused = False
@@ -94,13 +94,13 @@ class Process:
         else:
             self.busy_until = max(self._loop.now, self.busy_until) + span
 
-    def spawn(self, coroutine: Any) -> "asyncio.Task[Any]":
+    def spawn(self, coroutine: Any) -> asyncio.Task[Any]:
         """Start a task in this process. An exception that escapes from the task is recorded as an error."""
         task: asyncio.Task[Any] = self._loop.create_task(coroutine, context=self.context.copy())
         task.add_done_callback(self._ended)
         return task
 
-    def _ended(self, task: "asyncio.Task[Any]") -> None:
+    def _ended(self, task: asyncio.Task[Any]) -> None:
         if not task.cancelled() and task.exception() is not None:
             self._loop.errors.append((self, {"message": "a task ended", "exception": task.exception()}))
 
@@ -188,7 +188,7 @@ class SimLoop(BaseEventLoop):
     def _timer_handle_cancelled(self, handle: asyncio.TimerHandle) -> None:
         pass
 
-    def run_in_executor(self, executor: Any, func: Callable[..., Any], *args: Any) -> "asyncio.Future[Any]":
+    def run_in_executor(self, executor: Any, func: Callable[..., Any], *args: Any) -> asyncio.Future[Any]:
         """Simulate a thread: run the work at a single instant, and deliver its result after a delay."""
         process = self.current
         done: asyncio.Future[Any] = self.create_future()
@@ -196,7 +196,7 @@ class SimLoop(BaseEventLoop):
         self.at(self.now + delay // 2, self._work, done, func, args, delay - delay // 2)
         return done
 
-    def _work(self, done: "asyncio.Future[Any]", func: Callable[..., Any], args: Any, delay: int) -> None:
+    def _work(self, done: asyncio.Future[Any], func: Callable[..., Any], args: Any, delay: int) -> None:
         self.in_thread = True
         try:
             result = func(*args)
@@ -268,17 +268,17 @@ class SimLoop(BaseEventLoop):
         self.close()
 
 
-def _close(task: "asyncio.Task[Any]") -> None:
+def _close(task: asyncio.Task[Any]) -> None:
     for _ in range(8):  # a coroutine may await something while it is closed
         try:
             task.get_coro().close()
             break
         # The coroutine's cleanup may use a store that is already closed, or a TaskGroup may wrap the GeneratorExit.
-        except (Exception, BaseExceptionGroup):
+        except Exception, BaseExceptionGroup:
             continue
 
 
-def _make_task(loop: Any, coroutine: Any, context: contextvars.Context | None = None) -> "asyncio.Task[Any]":
+def _make_task(loop: Any, coroutine: Any, context: contextvars.Context | None = None) -> asyncio.Task[Any]:
     task: asyncio.Task[Any] = asyncio.Task(coroutine, loop=loop, context=context)
     loop.every_task.append(task)
     return task
@@ -288,7 +288,7 @@ def _note_error(loop: Any, context: dict[str, Any]) -> None:
     loop.errors.append((loop.current, context))
 
 
-def _finish(done: "asyncio.Future[Any]", result: Any, error: Exception | None) -> None:
+def _finish(done: asyncio.Future[Any], result: Any, error: Exception | None) -> None:
     if done.done():
         return
     if error is None:

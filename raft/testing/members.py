@@ -245,7 +245,7 @@ class _Transport(Transport):
         self._receive_snapshot = receive_snapshot
         self._cluster.listeners[self._address] = self
 
-    def _peer(self, node_id: NodeId) -> "_Transport | None":
+    def _peer(self, node_id: NodeId) -> _Transport | None:
         """Return the peer's transport, if it can be reached and has the expected identity."""
         address = self._peers[node_id][0] if node_id in self._peers else ""
         peer = self._cluster.listeners[address] if self._cluster.is_open(self._address, address) else None

@@ -453,7 +453,7 @@ class _Link:
                     host, _, port = address_of(url).rpartition(":")
                     _, writer = await asyncio.open_connection(host.strip("[]"), int(port))
             writer.close()
-        except (ConnectionRefusedError, FileNotFoundError):
+        except ConnectionRefusedError, FileNotFoundError:
             self._lost_url = None
             on_unreachable(self._node_id)
         except OSError:
@@ -486,7 +486,7 @@ class _Link:
                 ended.cancel()
             await channel.close()
 
-    async def _write_frames(self, call: Any, ended: "asyncio.Task[object]") -> None:
+    async def _write_frames(self, call: Any, ended: asyncio.Task[object]) -> None:
         """Write until the stream closes. A failed write does not say why; the caller learns that from `ended`."""
         while not ended.done():
             if not self._queue:
@@ -497,7 +497,7 @@ class _Link:
             await fail_async("peerBeforeWrite")
             try:
                 await call.write(frame)
-            except (grpc.aio.AioRpcError, asyncio.InvalidStateError):
+            except grpc.aio.AioRpcError, asyncio.InvalidStateError:
                 return
 
     def _on_ended(self, ended: asyncio.Task[object]) -> None:

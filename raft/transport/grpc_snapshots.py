@@ -123,7 +123,7 @@ class Sender:
 
     def _checked(self, offsets: list[int]) -> list[int]:
         sizes = [file.size for file in self._header.files]
-        if len(offsets) != len(sizes) or any(map(int.__gt__, offsets, sizes)):
+        if len(offsets) != len(sizes) or any(map(int.__gt__, offsets, sizes, strict=False)):
             raise MalformedMessage("the receiver claims to have more than the files contain")
         return offsets
 
@@ -151,7 +151,7 @@ class Sender:
     async def _write(self, frame: bytes) -> None:
         try:
             await self._waited_for(self._call.write(frame))
-        except (grpc.aio.AioRpcError, asyncio.InvalidStateError):
+        except grpc.aio.AioRpcError, asyncio.InvalidStateError:
             await self._until(lambda: False)
 
     async def _waited_for(self, call: Awaitable[object]) -> None:

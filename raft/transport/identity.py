@@ -43,7 +43,7 @@ def identify(
     """Return the caller's identity, or None and the reason why the caller is refused."""
     try:
         form, cluster_id, sender, to, instance = [int(metadata[key], 16) for key in METADATA_KEYS]
-    except (KeyError, ValueError):
+    except KeyError, ValueError:
         return None, "the call does not identify its sender"
     peer = PeerIdentity(cluster_id, sender, instance)
     if form != FORMAT:

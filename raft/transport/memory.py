@@ -63,12 +63,12 @@ class MemoryNetwork:
     def is_open(self, sender: NodeId, to: NodeId) -> bool:
         return to in self._nodes and (sender, to) not in self._cut
 
-    def join(self, transport: "MemoryTransport") -> None:
+    def join(self, transport: MemoryTransport) -> None:
         if transport.node_id in self._nodes:
             raise OSError(f"node {transport.node_id:x} is on this network already")
         self._nodes[transport.node_id] = transport
 
-    def leave(self, transport: "MemoryTransport") -> None:
+    def leave(self, transport: MemoryTransport) -> None:
         """Remove a node as if its process had exited, so that its address refuses new streams."""
         if self._nodes.get(transport.node_id) is not transport:
             return

@@ -8,7 +8,7 @@ from tests.support.cluster import Cluster, Member, clean_environment
 from tests.support.nursery import run
 
 
-def kvctl(cluster: Cluster, *arguments: str) -> "subprocess.CompletedProcess[bytes]":
+def kvctl(cluster: Cluster, *arguments: str) -> subprocess.CompletedProcess[bytes]:
     return run("kvctl", [f"--endpoints={','.join(cluster.endpoints)}", *arguments], clean_environment(), timeout=120)
 
 
@@ -18,7 +18,7 @@ def kvctl_output(member: Member, *arguments: str) -> str:
     return done.stdout.decode()
 
 
-def tool(name: str, *arguments: str, **environment: str) -> "subprocess.CompletedProcess[str]":
+def tool(name: str, *arguments: str, **environment: str) -> subprocess.CompletedProcess[str]:
     variables = {**clean_environment(), **environment}
     if name == "kvctl":
         done = nursery.run(name, [*arguments], variables, timeout=60)

@@ -12,7 +12,7 @@ from collections import deque
 from contextvars import Context, ContextVar
 from typing import Any
 
-PROCESS: ContextVar["Process | None"] = ContextVar("process", default=None)
+PROCESS: ContextVar[Process | None] = ContextVar("process", default=None)
 
 
 class Process:

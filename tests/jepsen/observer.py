@@ -79,6 +79,6 @@ def _state(answer: Any) -> tuple[str, int]:
         return SILENT, 0
     try:
         status: rpc_pb2.StatusResponse = answer.result()
-    except (grpc.RpcError, grpc.FutureCancelledError):
+    except grpc.RpcError, grpc.FutureCancelledError:
         return SILENT, 0
     return LEADER if status.leader == status.header.member_id else FOLLOWER, status.raftTerm

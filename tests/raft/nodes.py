@@ -238,7 +238,7 @@ class Cluster:
         self.machines: dict[NodeId, Machine] = {}  # state machines to reuse when their node restarts
         self._urls: dict[NodeId, list[str]] = {}
 
-    async def __aenter__(self) -> "Cluster":
+    async def __aenter__(self) -> Cluster:
         for node_id in self.ids:
             await self.start(node_id)
         return self

@@ -45,7 +45,7 @@ class State(NamedTuple):
     def last_index(self) -> Index:
         return self.base[0] + len(self.entries)
 
-    def clamped(self) -> "State":
+    def clamped(self) -> State:
         return self._replace(commit=min(self.commit, self.last_index))
 
 

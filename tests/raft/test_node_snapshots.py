@@ -274,7 +274,7 @@ async def test_installation_waits_for_the_apply_in_progress() -> None:
         assert lost.machine.installed is not None
 
 
-async def depose_during(cluster: Cluster, change: ConfigurationChange) -> tuple[Member, "asyncio.Task[None]"]:
+async def depose_during(cluster: Cluster, change: ConfigurationChange) -> tuple[Member, asyncio.Task[None]]:
     """Isolate the leader as it begins the change. Return the new leader and the old leader's pending call."""
     old = await cluster.settled()
     others = cluster.followers()

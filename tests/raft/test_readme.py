@@ -57,7 +57,7 @@ class Counters:
         self.processes[number] = process
         threading.Thread(target=self._listen, args=(number, process), daemon=True).start()
 
-    def _listen(self, number: int, process: "subprocess.Popen[str]") -> None:
+    def _listen(self, number: int, process: subprocess.Popen[str]) -> None:
         assert process.stdout is not None
         for line in process.stdout:
             self.answers[number].append(int(line))

@@ -255,7 +255,7 @@ class Clock:
         self.late = 0.0
         monkeypatch.setattr(base, "asyncio", self)
 
-    def get_running_loop(self) -> "Clock":
+    def get_running_loop(self) -> Clock:
         return self
 
     def time(self) -> float:

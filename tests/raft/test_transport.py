@@ -173,7 +173,7 @@ class Pair:
         self.listener = GrpcTransport(identity(1), url, check_peer=check_caller)
         self.caller = GrpcTransport(caller, url, check_peer=check_listener, on_refused=self.refusals.append)
 
-    async def __aenter__(self) -> "Pair":
+    async def __aenter__(self) -> Pair:
         await self.listener.start(self.received.extend)
         await self.caller.start(lambda messages: None)
         self.caller.set_peers({self.expected: self.listener.listening})

@@ -45,7 +45,7 @@ async def change_lease(member: Member, change: str, lease: int) -> int:
 )
 def test_only_the_lease_that_an_unapplied_entry_changes_waits_for_apply(change: str, ttl: int) -> None:
     async def script(world: World) -> None:
-        def renew(lease: int) -> "list[asyncio.Task[int | None]]":
+        def renew(lease: int) -> list[asyncio.Task[int | None]]:
             log = LeaseLog(lease, TTL, granted=0.0)
             return [asyncio.create_task(keep_alive(world, log, member)) for member in (leader, follower)]
 

@@ -51,7 +51,7 @@ def serial_of(pem: str) -> int:
 class Authority:
     """A CA, self-signed unless it has a parent. `path` is its certificate."""
 
-    def __init__(self, folder: Path, name: str, parent: "Authority | None" = None) -> None:
+    def __init__(self, folder: Path, name: str, parent: Authority | None = None) -> None:
         self._folder = folder
         self._key = ec.generate_private_key(ec.SECP256R1())
         self._name = _name(name)

@@ -51,7 +51,7 @@ OF_A_MEMBER = (
     *("kvstore.member.server", "kvstore.store.services"),
 )
 
-_nurseries: dict[tuple[int, str, str], "subprocess.Popen[bytes]"] = {}
+_nurseries: dict[tuple[int, str, str], subprocess.Popen[bytes]] = {}
 
 
 class Born:
@@ -133,7 +133,7 @@ def bear(
 
 def run(
     tool: str, arguments: list[str], environment: dict[str, str], stdin: bytes = b"", timeout: float = 30
-) -> "subprocess.CompletedProcess[bytes]":
+) -> subprocess.CompletedProcess[bytes]:
     """Run a tool to completion and capture its output, like subprocess.run."""
     with tempfile.TemporaryDirectory() as folder:
         given, out, error = (Path(folder, name) for name in ("in", "out", "error"))
@@ -146,7 +146,7 @@ def run(
         return subprocess.CompletedProcess([tool, *arguments], code, out.read_bytes(), error.read_bytes())
 
 
-def _nursery(seed: int, tool: str, build: str) -> "subprocess.Popen[bytes]":
+def _nursery(seed: int, tool: str, build: str) -> subprocess.Popen[bytes]:
     if (seed, tool, build) not in _nurseries:
         ctypes.CDLL(None).prctl(SUBREAPER, 1, 0, 0, 0)
         _nurseries[seed, tool, build] = subprocess.Popen(

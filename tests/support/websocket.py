@@ -60,7 +60,7 @@ class WebSocket:
     def close(self) -> None:
         self._socket.close()
 
-    def __enter__(self) -> "WebSocket":
+    def __enter__(self) -> WebSocket:
         return self
 
     def __exit__(

@@ -193,7 +193,7 @@ class RetriedCall(Generic[Q, R]):
         hedge = Hedge(self, endpoint, self._pool, self._loop, start_at=sent_at + delay)
         return hedge.race(self._round_trip(endpoint, seconds, first_attempt))
 
-    def start_hedge(self, slow: Endpoint) -> "asyncio.Task[R]":
+    def start_hedge(self, slow: Endpoint) -> asyncio.Task[R]:
         """Continue the call with the other members in a new task, while the attempt at `slow` is still pending."""
         self._hedge_count += 1
         self.busy_endpoints |= {slow}
@@ -313,7 +313,7 @@ class RetriedCall(Generic[Q, R]):
     def _note_unanswered_attempt(self, endpoint: Endpoint) -> None:
         """Note that the call may end without the response to one of its attempts."""
 
-    def _on_rpc_error(self, failure: "AioRpcError", endpoint: Endpoint) -> ClientError:
+    def _on_rpc_error(self, failure: AioRpcError, endpoint: Endpoint) -> ClientError:
         return to_client_error(failure, endpoint.url, mutation=False)
 
     def _error_to_raise(self, error: ClientError) -> ClientError:

@@ -84,7 +84,7 @@ class Connection:
         self.link = Link()
 
     @cached_property
-    def channel(self) -> "Channel":
+    def channel(self) -> Channel:
         channel = self._make_channel(self.url)
         if self._credentials is not None:
             channel = TokenChannel(channel, self._credentials)
@@ -98,51 +98,51 @@ class Connection:
     # The stubs of the services
 
     @cached_property
-    def kv(self) -> "rpc_pb2_grpc.KVAsyncStub":
+    def kv(self) -> rpc_pb2_grpc.KVAsyncStub:
         return rpc_pb2_grpc.KVStub(self.channel)
 
     @cached_property
-    def keys(self) -> "keys_pb2_grpc.KeysAsyncStub":
+    def keys(self) -> keys_pb2_grpc.KeysAsyncStub:
         return keys_pb2_grpc.KeysStub(self.channel)
 
     @cached_property
-    def watch(self) -> "rpc_pb2_grpc.WatchAsyncStub":
+    def watch(self) -> rpc_pb2_grpc.WatchAsyncStub:
         return rpc_pb2_grpc.WatchStub(self.channel)
 
     @cached_property
-    def lease(self) -> "rpc_pb2_grpc.LeaseAsyncStub":
+    def lease(self) -> rpc_pb2_grpc.LeaseAsyncStub:
         return rpc_pb2_grpc.LeaseStub(self.channel)
 
     @cached_property
-    def cluster(self) -> "rpc_pb2_grpc.ClusterAsyncStub":
+    def cluster(self) -> rpc_pb2_grpc.ClusterAsyncStub:
         return rpc_pb2_grpc.ClusterStub(self.channel)
 
     @cached_property
-    def maintenance(self) -> "rpc_pb2_grpc.MaintenanceAsyncStub":
+    def maintenance(self) -> rpc_pb2_grpc.MaintenanceAsyncStub:
         return rpc_pb2_grpc.MaintenanceStub(self.channel)
 
     @cached_property
-    def auth(self) -> "rpc_pb2_grpc.AuthAsyncStub":
+    def auth(self) -> rpc_pb2_grpc.AuthAsyncStub:
         return rpc_pb2_grpc.AuthStub(self.channel)
 
     @cached_property
-    def history(self) -> "history_pb2_grpc.HistoryAsyncStub":
+    def history(self) -> history_pb2_grpc.HistoryAsyncStub:
         return history_pb2_grpc.HistoryStub(self.channel)
 
     @cached_property
-    def tasks(self) -> "tasks_pb2_grpc.TasksAsyncStub":
+    def tasks(self) -> tasks_pb2_grpc.TasksAsyncStub:
         return tasks_pb2_grpc.TasksStub(self.channel)
 
     @cached_property
-    def quotas(self) -> "quota_pb2_grpc.QuotasAsyncStub":
+    def quotas(self) -> quota_pb2_grpc.QuotasAsyncStub:
         return quota_pb2_grpc.QuotasStub(self.channel)
 
     @cached_property
-    def peers(self) -> "peer_pb2_grpc.PeersAsyncStub":
+    def peers(self) -> peer_pb2_grpc.PeersAsyncStub:
         return peer_pb2_grpc.PeersStub(self.channel)
 
     @cached_property
-    def _anonymous_peers(self) -> "peer_pb2_grpc.PeersAsyncStub":
+    def _anonymous_peers(self) -> peer_pb2_grpc.PeersAsyncStub:
         """A stub that sends no token, for a server that may be a stranger."""
         channel: Any = self.channel
         plain: Channel = channel.channel if isinstance(channel, TokenChannel) else channel

@@ -97,7 +97,7 @@ class EndpointPool:
         """Return the endpoint for a URL, which need not be in this pool."""
         return self.connections.get(_parse_urls([url])[0])
 
-    def pinned_to(self, url: str) -> "EndpointPool":
+    def pinned_to(self, url: str) -> EndpointPool:
         """Return a pool for calls that must go to this URL."""
         return EndpointPool([self.endpoint_at(url).url], self._make_channel, self.credentials, self.connections)
 

@@ -59,7 +59,7 @@ class Hedged(Protocol):
     probe_seconds: float  # the minimum time between two probes of the slow member
     busy_endpoints: frozenset[Endpoint]  # where earlier attempts are still pending
 
-    def start_hedge(self, slow: Endpoint) -> "asyncio.Task[Any]":
+    def start_hedge(self, slow: Endpoint) -> asyncio.Task[Any]:
         """Continue with the other members in a new task."""
 
 
@@ -138,7 +138,7 @@ class Hedge:
         """Return whether the error is the call's result, so that no other attempt is worth waiting for."""
         return is_final_error(error, self._call.is_idempotent)
 
-    def _on_second_attempt_done(self, task: "asyncio.Task[Any]") -> None:
+    def _on_second_attempt_done(self, task: asyncio.Task[Any]) -> None:
         """If the second attempt has settled the call, cancel the caller's wait for the slow attempt."""
         error = None if task.cancelled() else task.exception()
         if not self._is_waiting:

@@ -23,7 +23,7 @@ NOT_SENT: Final = "the request was not sent, because the deadline expired behind
 
 T = TypeVar("T")
 
-_place: "ContextVar[tuple[CallsInFlight, object] | None]" = ContextVar("kvstore place", default=None)
+_place: ContextVar[tuple[CallsInFlight, object] | None] = ContextVar("kvstore place", default=None)
 
 
 def give_up_place() -> None:

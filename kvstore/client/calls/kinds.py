@@ -80,7 +80,7 @@ class Write(RetriedCall[Q, R]):
         self._may_have_been_applied = True
         self._uncertain_failure = error
 
-    def _on_rpc_error(self, failure: "AioRpcError", endpoint: Endpoint) -> ClientError:
+    def _on_rpc_error(self, failure: AioRpcError, endpoint: Endpoint) -> ClientError:
         """Convert an attempt's failure, and remember it if the attempt may have been applied."""
         error = to_client_error(failure, endpoint.url, mutation=True)
         if error.outcome_unknown:

@@ -62,7 +62,7 @@ class Membership:
         self._running_poll: asyncio.Task[None] | None = None
         self._is_stopped = False
 
-    def copy_from(self, other: "Membership") -> None:
+    def copy_from(self, other: Membership) -> None:
         """Adopt what another client has learned about the members."""
         self._ancestry.origin = other._ancestry.origin
         self._cluster_id = other._cluster_id
@@ -118,7 +118,7 @@ class Membership:
             else:
                 self._retry_removed_endpoints(pool)
             await self._stop_redialling_former_members(pool)
-        except (Unimplemented, ValueError):  # the server lacks the call, or an address is malformed
+        except Unimplemented, ValueError:  # the server lacks the call, or an address is malformed
             self._is_stopped = True
             return
         except AuthenticationFailed:  # the program's next connection tries again
@@ -175,7 +175,7 @@ class Membership:
         """Apply one member's list, and return whether it has sent one."""
         try:
             response = await _fetch_members(endpoint)
-        except (AuthenticationFailed, Unimplemented):  # the other members would say the same
+        except AuthenticationFailed, Unimplemented:  # the other members would say the same
             raise
         except ClientError:
             return False
@@ -197,7 +197,7 @@ class Membership:
     async def _try_to_pin(self, endpoint: Endpoint) -> None:
         try:
             features, _ = await endpoint.query_features(FeaturesRequest(), TIMEOUT_SECONDS)
-        except (ClientError, rpc_error()):
+        except ClientError, rpc_error():
             return
         self._public_id = features.header.cluster_id
 
@@ -288,7 +288,7 @@ async def _reach(endpoint: Endpoint, cluster_id: int) -> Endpoint | None:
     return endpoint
 
 
-async def _responders(endpoints: Iterable[Endpoint], cluster_id: int) -> AsyncGenerator[Endpoint, None]:
+async def _responders(endpoints: Iterable[Endpoint], cluster_id: int) -> AsyncGenerator[Endpoint]:
     """Dial all endpoints at once, and yield those that `_reach` returns, the quickest first."""
     dials = [asyncio.create_task(_reach(endpoint, cluster_id)) for endpoint in endpoints]
     try:

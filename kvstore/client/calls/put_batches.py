@@ -37,7 +37,7 @@ PUT_OVERHEAD_BYTES: Final = 64  # an upper bound on the size of a put's idempote
 class PutBatch:
     """Puts for one member that have the same timeout. They are sent in the next iteration of the event loop."""
 
-    _call: "UnaryResponse"  # the call, once it is sent; its `code` is None until it has ended
+    _call: UnaryResponse  # the call, once it is sent; its `code` is None until it has ended
 
     def __init__(
         self, endpoint: Endpoint, timeout: float, slow_after_seconds: float, headers: Headers, room_bytes: int
@@ -61,7 +61,7 @@ class PutBatch:
         self._waiters: list[asyncio.Future[None]] = []
         self._loop.call_soon(self._send)
 
-    def add(self, key: bytes, value: bytes, idempotency_key: str, size: int) -> "tuple[int, asyncio.Future[None]]":
+    def add(self, key: bytes, value: bytes, idempotency_key: str, size: int) -> tuple[int, asyncio.Future[None]]:
         """Return the put's position, and a future that is resolved when the batch has ended or is slow."""
         position = len(self._keys)
         waiter = self._loop.create_future()

@@ -118,7 +118,7 @@ class Resumption:
             login_seconds /= 2
         await self._connection_of(self._endpoint).connect(dial_timeout, login_seconds)
 
-    async def messages(self, call: Any) -> AsyncGenerator[Any, None]:
+    async def messages(self, call: Any) -> AsyncGenerator[Any]:
         """Yield the messages of a call that was made with `metadata`, and cancel it at the end. Raises ClientError."""
         endpoint = self._endpoint
         reader = PolledReader(call)

@@ -51,7 +51,7 @@ _CLIENT_CLOSED_REQUEST: Final = 499  # an HTTP status that only proxies use
 _TEMPORARY_HTTP_STATUSES: Final = (HTTPStatus.NOT_FOUND, HTTPStatus.REQUEST_TIMEOUT, _CLIENT_CLOSED_REQUEST)
 
 
-def rpc_error() -> "type[AioRpcError]":
+def rpc_error() -> type[AioRpcError]:
     """Return `AioRpcError` for an `except` clause, without importing grpc, which takes longer than most calls.
 
     Until a channel has imported grpc, there can be no such error, and the result is `()`, which catches nothing.
@@ -60,12 +60,12 @@ def rpc_error() -> "type[AioRpcError]":
     return cast("type[AioRpcError]", error_class)
 
 
-def error_of(failure: "AioRpcError") -> KvError:
+def error_of(failure: AioRpcError) -> KvError:
     number, _name = failure.code().value
     return KvError(Code(number), failure.details() or "")
 
 
-def to_client_error(error: "AioRpcError", url: str, *, mutation: bool, is_stream: bool = False) -> ClientError:
+def to_client_error(error: AioRpcError, url: str, *, mutation: bool, is_stream: bool = False) -> ClientError:
     """Convert the failure of a call that was passed to the channel for `url`.
 
     mutation: the call is a write, so an interruption leaves its outcome unknown.
@@ -99,7 +99,7 @@ def name_denied_keys(error: ClientError, request: object) -> None:
         error.args = (f"{error.message} ({'keys' if len(keys) > 1 else 'key'}: {named})",)
 
 
-def has_no_route(error: "AioRpcError") -> bool:
+def has_no_route(error: AioRpcError) -> bool:
     """Return whether the error is Envoy's form of a 404: the code UNIMPLEMENTED without a message.
 
     kvstore and etcd always send a message with that code.
@@ -113,7 +113,7 @@ def not_connected(url: str, details: str) -> NotConnected:
     return NotConnected(f"cannot connect to {url}: {cause}")
 
 
-def _reason_code(error: "AioRpcError") -> str:
+def _reason_code(error: AioRpcError) -> str:
     """Return the reason code that a member has put into the trailers, or "" if there is none."""
     trailers: Any = error.trailing_metadata() or ()
     for name, value in trailers:

@@ -42,7 +42,7 @@ class Stream:
     def cancel(self) -> None:
         self._call.cancel()
 
-    async def messages(self, timeout: float) -> AsyncGenerator[Any, None]:
+    async def messages(self, timeout: float) -> AsyncGenerator[Any]:
         """Yield the messages, waiting up to `timeout` seconds for each."""
         try:
             while self.message:

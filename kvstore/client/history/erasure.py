@@ -29,7 +29,7 @@ class Erasure:
     time_ns: int  # Unix time
 
     @classmethod
-    def of(cls, message: pb.Erasure) -> "Erasure":
+    def of(cls, message: pb.Erasure) -> Erasure:
         return cls(message.number, message.key, message.range_end, message.revision, message.user, message.time)
 
 

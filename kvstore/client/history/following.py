@@ -24,7 +24,7 @@ class CaughtUp:
 
 async def follow_lists(
     calls: Calls, request: pb.FollowRequest, timeout: float, report: Report, seen: int = 0
-) -> AsyncGenerator[list[Change | CaughtUp], None]:
+) -> AsyncGenerator[list[Change | CaughtUp]]:
     """Yield the items of `Client.follow`, in one list per response message.
 
     seen: a revision that the cluster is known to have reached.
@@ -66,7 +66,7 @@ class _Follower:
         self._request.from_revision = revision + 1
         self._request.from_time = 0
 
-    async def messages(self) -> AsyncGenerator[pb.FollowResponse, None]:
+    async def messages(self) -> AsyncGenerator[pb.FollowResponse]:
         while True:
             stream = await self._open()
             try:
@@ -95,7 +95,7 @@ class _Follower:
                 if self._calls.is_closed or not has_time_left:
                     raise
 
-    async def _read(self, stream: Stream) -> AsyncGenerator[pb.FollowResponse, None]:
+    async def _read(self, stream: Stream) -> AsyncGenerator[pb.FollowResponse]:
         """Yield the messages of one stream. Raises DeadlineExceeded if it falls silent."""
         opened_at = _now()
         silence_limit = self._timeout  # without another member, leaving early would not help

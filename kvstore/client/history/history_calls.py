@@ -290,7 +290,7 @@ class HistoryCalls:
         timeout: float | None = None,
         only_readable: bool = False,
         partial: bool = False,
-    ) -> AsyncGenerator[Change | CaughtUp, None]:
+    ) -> AsyncGenerator[Change | CaughtUp]:
         """Iterate over past changes, then `CaughtUp`, then new changes as they happen. Not in etcd.
 
         key, range_end, prefix, from_key: the keys to read, as for `get`. An empty key selects all keys.
@@ -333,7 +333,7 @@ def _kept_prefix(prefix: Bytes, topic: str) -> bytes:
     return topic_key(topic) if topic else to_bytes(prefix)
 
 
-def _wire_kind(only: ChangeKind | None) -> "pb.Change.Kind.ValueType":
+def _wire_kind(only: ChangeKind | None) -> pb.Change.Kind.ValueType:
     return pb.Change.Kind.Value(only or "ANY")
 
 

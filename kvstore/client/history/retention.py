@@ -42,7 +42,7 @@ class HistoryRetention:
     kept_bytes: int = 0  # the size of the compacted changes of all kept prefixes and topics
 
     @classmethod
-    def of(cls, message: pb.HistoryBudgetResponse) -> "HistoryRetention":
+    def of(cls, message: pb.HistoryBudgetResponse) -> HistoryRetention:
         policy = message.budget
         return cls(
             size=policy.bytes if policy.HasField("bytes") else None,

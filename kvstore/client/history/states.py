@@ -88,7 +88,7 @@ class Past(Generic[T]):
                 self._cursor.narrow_request_or_raise(error)  # changes `self._request` to cover only the unread keys
                 await self.open()
 
-    async def _read_stream(self) -> AsyncGenerator[T, None]:
+    async def _read_stream(self) -> AsyncGenerator[T]:
         """Yield the items of the stream that was opened last."""
         stream = self._unread_stream
         assert stream is not None, "iterated over twice"

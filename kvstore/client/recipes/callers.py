@@ -12,13 +12,13 @@ from typing import Any, Final, final
 class Caller:
     """One call of a thread or task to a lock or an election. The tasks that it creates afterwards inherit this."""
 
-    def __init__(self, runner: object, previous: "Caller | None") -> None:
+    def __init__(self, runner: object, previous: Caller | None) -> None:
         self.runner = weakref.ref(runner)
         self.block: Any = None  # the `LockBase` that this call has entered and not left; its module imports this one
         self._outer: list[Caller] = [] if previous is None else previous.enclosing
 
     @property
-    def enclosing(self) -> list["Caller"]:
+    def enclosing(self) -> list[Caller]:
         """The calls whose blocks are open around this one, also in the tasks that have created its task."""
         return [caller for caller in (*self._outer, self) if caller.block is not None]
 

@@ -209,7 +209,7 @@ class LockBase(ABC):
             if claim.was_lost and not self._is_loss_seen:
                 self._was_lost = True
 
-    def _is_ahead_of(self, other: "LockBase") -> bool:
+    def _is_ahead_of(self, other: LockBase) -> bool:
         """Whether this object holds a key that `other` would wait for. The keys of `a/b` are under `a/` too."""
         if self._claim is None or not self._claim.is_won or self._is_lost:
             return False

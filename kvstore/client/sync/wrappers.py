@@ -214,7 +214,7 @@ class _End:
     error: Exception | None
 
 
-async def _read(items: AsyncIterator[Any], queue: "asyncio.Queue[object]") -> None:
+async def _read(items: AsyncIterator[Any], queue: asyncio.Queue[object]) -> None:
     error = None
     try:
         async for item in items:

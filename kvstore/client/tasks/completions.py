@@ -43,7 +43,7 @@ class CompletionBatcher:
             self._sending.add(task)
             task.add_done_callback(self._sending.discard)
 
-    async def _send_batch(self, batch: "list[_Completion]") -> None:
+    async def _send_batch(self, batch: list[_Completion]) -> None:
         if len(batch) == 1:
             await self._send_one(batch[0])
             return
@@ -65,7 +65,7 @@ class CompletionBatcher:
             if refused:
                 await asyncio.gather(*[self._send_one(completion) for completion in refused])
 
-    async def _after_failed_batch(self, batch: "list[_Completion]", error: Exception) -> None:
+    async def _after_failed_batch(self, batch: list[_Completion], error: Exception) -> None:
         # A completion that is resent alone has a new idempotency key, so the batch must not be able to land later.
         if isinstance(error, ClientError) and (error.outcome_unknown or isinstance(error, Unavailable)):
             for completion in batch:
@@ -73,7 +73,7 @@ class CompletionBatcher:
         else:  # one request is malformed
             await asyncio.gather(*[self._send_one(completion) for completion in batch])
 
-    async def _send_one(self, completion: "_Completion") -> None:
+    async def _send_one(self, completion: _Completion) -> None:
         try:
             completion.succeed(await self._write(lambda e: e.tasks.Complete, completion.request, timeout=None))
         except Exception as error:  # re-raised in the caller
@@ -83,7 +83,7 @@ class CompletionBatcher:
 @dataclass(slots=True)
 class _Completion:
     request: pb.TaskCompleteRequest
-    future: "asyncio.Future[pb.TaskCompleteResponse]"
+    future: asyncio.Future[pb.TaskCompleteResponse]
 
     def succeed(self, response: pb.TaskCompleteResponse) -> None:
         if not self.future.done():  # the caller may have been cancelled

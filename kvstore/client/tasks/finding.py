@@ -31,7 +31,7 @@ class TaskFilters(TypedDict, total=False):
     only_astray: bool
 
 
-def wire_state(option: str, word: str) -> "TaskState.ValueType":
+def wire_state(option: str, word: str) -> TaskState.ValueType:
     """Convert the word for a state to its value in a request. Raises `InvalidOption`, which names `option`."""
     if not word or word.lower() == "unknown":
         return pb.UNKNOWN
@@ -177,7 +177,7 @@ class FindingCalls(TaskCallsBase):
         limit: int = 0,
         timeout: float | None = None,
         **filters: Unpack[TaskFilters],
-    ) -> AsyncGenerator[TaskInfo, None]:
+    ) -> AsyncGenerator[TaskInfo]:
         """Iterate over the tasks of all pages. The order and the filters are those of `find`.
 
         limit: stop after this many tasks. 0 means no limit.

@@ -52,7 +52,7 @@ def chosen_ids(final_task: Task) -> dict[int, str]:
     try:
         _args, _kwargs, chosen = json.loads(final_task.payload)
         return {int(number): str(id_) for number, id_ in chosen.items()}
-    except (ValueError, TypeError, AttributeError):  # the payload has no such element
+    except ValueError, TypeError, AttributeError:  # the payload has no such element
         return {}
 
 

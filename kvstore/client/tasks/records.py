@@ -77,7 +77,7 @@ class TaskInfo:
         return max(self.time_ms - self.started_ms, 0) / 1000
 
     @staticmethod
-    def of(message: pb.TaskStatus) -> "TaskInfo":
+    def of(message: pb.TaskStatus) -> TaskInfo:
         task = message.task
         return TaskInfo(
             id=task.id,
@@ -174,7 +174,7 @@ class JournalEntry:
     user: str  # who has sent a signal, or has cancelled or resumed the run
 
     @staticmethod
-    def of(entry: pb.JournalEntry, offset_ms: int) -> "JournalEntry":
+    def of(entry: pb.JournalEntry, offset_ms: int) -> JournalEntry:
         return JournalEntry(
             number=entry.number,
             time_ms=entry.time_ms - offset_ms,  # the offset is 0 unless the cluster's time has been set back
@@ -227,7 +227,7 @@ class ScheduleInfo:
     key: str = ""  # the key of its tasks
 
     @staticmethod
-    def of(message: pb.TaskSchedule) -> "ScheduleInfo":
+    def of(message: pb.TaskSchedule) -> ScheduleInfo:
         return ScheduleInfo(
             name=message.name,
             cron=message.cron,
@@ -269,7 +269,7 @@ class SubscriptionInfo:
     has_more: bool = False  # the count of `waiting` has stopped at about 10,000, or run out of time
 
     @staticmethod
-    def of(message: pb.Subscription) -> "SubscriptionInfo":
+    def of(message: pb.Subscription) -> SubscriptionInfo:
         queue = message.queue
         return SubscriptionInfo(
             name=message.name,
@@ -292,5 +292,5 @@ class SubscriptionInfo:
         )
 
 
-def state_name(state: "TaskState.ValueType") -> str:
+def state_name(state: TaskState.ValueType) -> str:
     return TaskState.Name(state).lower()

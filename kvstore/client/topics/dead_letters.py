@@ -28,9 +28,7 @@ class DeadLetter:
     message: Message | None  # None if the message was pruned or erased, or its key is longer than 1,024 bytes
 
 
-async def dead_letters(
-    client: HistoryCalls, tasks: TaskCalls, name: str, *ids: str
-) -> AsyncGenerator[DeadLetter, None]:
+async def dead_letters(client: HistoryCalls, tasks: TaskCalls, name: str, *ids: str) -> AsyncGenerator[DeadLetter]:
     """Yield the items of `Client.dead_letters`."""
     queue = SUBSCRIPTION_QUEUE + name
     candidates = _get_each(tasks, ids) if ids else tasks.find_all(queue=queue, state="failed")

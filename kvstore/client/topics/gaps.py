@@ -111,7 +111,7 @@ class _Cursor:
 
 async def follow_past_gaps(
     calls: Calls, name: str, request: FollowRequest, after: Offset
-) -> AsyncGenerator[list[Change | CaughtUp] | MessagesPruned, None]:
+) -> AsyncGenerator[list[Change | CaughtUp] | MessagesPruned]:
     """Yield an ordered subscription's changes after the offset `after`, and a `MessagesPruned` for each gap.
 
     This waits while the cluster is unreachable or the user's quota has no room for the stream. After such a wait,
@@ -167,7 +167,7 @@ async def _query_pruning(calls: Calls, name: str, after: Offset) -> TaskSkipPrun
     while True:
         try:
             return await calls.read(lambda e: e.tasks.SkipPruned, request, timeout=None)
-        except (Unimplemented, NotFound):  # the server is etcd, or the subscription is not registered
+        except Unimplemented, NotFound:  # the server is etcd, or the subscription is not registered
             return TaskSkipPrunedResponse()
-        except (Unavailable, RateLimited):
+        except Unavailable, RateLimited:
             await asyncio.sleep(RETRY_SECONDS)

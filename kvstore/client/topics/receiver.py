@@ -143,7 +143,7 @@ class Receiver:
             await self.session.retry(
                 lambda: self._tasks.fail(id_, token, error, is_final=is_final, is_released=is_released, delay=delay)
             )
-        except (PreconditionFailed, SessionExpired):  # the message was already reassigned
+        except PreconditionFailed, SessionExpired:  # the message was already reassigned
             pass
         finally:
             self._returning.pop(token, None)

@@ -13,7 +13,7 @@ _DELIVERY: Final = "kvstore.delivery"  # the key, in an OpenTelemetry context, o
 class _Delivery(NamedTuple):
     """The message that is being handled."""
 
-    owner: "ConsumerSpans"
+    owner: ConsumerSpans
     key: int  # the id() of the message
     span: Span
     outer_context: Any  # the context to restore afterwards

@@ -24,7 +24,7 @@ class SubscriptionCalls:
     _calls: Calls
 
     @property
-    def tasks(self) -> "TaskCalls":
+    def tasks(self) -> TaskCalls:
         raise NotImplementedError  # `Client` provides it
 
     def subscribe(
@@ -41,7 +41,7 @@ class SubscriptionCalls:
         ttl: int = LOCK_TTL,
         on_gap: OnGap | None = None,
         **options: Unpack[RetryOptions],
-    ) -> "kvstore.client.subscription.Subscription":
+    ) -> kvstore.client.subscription.Subscription:
         """Read changes in revision order, resuming at an offset that the cluster stores. Not in etcd.
 
         One subscriber per name is active at a time, and `async with` waits to become that one. Iterate over the
@@ -90,7 +90,7 @@ class SubscriptionCalls:
         ttl: int = LOCK_TTL,
         on_gap: OnGap | None = None,
         **options: Unpack[SubscriptionOptions],
-    ) -> "kvstore.client.consumer.Consumer":
+    ) -> kvstore.client.consumer.Consumer:
         """Join a consumer group, in which each message is assigned to one consumer at a time. Not in etcd.
 
         `async with` creates the group's subscription if it does not exist. Iterate over the consumer, and call `done`,
@@ -161,7 +161,7 @@ class SubscriptionCalls:
         else:
             await self.tasks.set_subscription(request, timeout=timeout)
 
-    def dead_letters(self, name: str, *ids: str) -> AsyncGenerator["kvstore.client.consumer.DeadLetter", None]:
+    def dead_letters(self, name: str, *ids: str) -> AsyncGenerator[kvstore.client.consumer.DeadLetter]:
         """Iterate over the dead-lettered messages of a subscription of either kind.
 
         name: the name of the subscription. Raises `NotFound` if it does not exist.

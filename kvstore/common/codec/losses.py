@@ -62,9 +62,9 @@ def skipped_fields(data: Any, value: Any) -> set[str]:
             else:
                 skipped.add(f"{type(value).__name__}.{name}")
     elif isinstance(data, dict) and isinstance(value, dict):
-        skipped.update(*map(skipped_fields, data.values(), value.values()))
+        skipped.update(*map(skipped_fields, data.values(), value.values(), strict=False))
     elif isinstance(data, list) and isinstance(value, list | tuple):
-        skipped.update(*map(skipped_fields, data, value))
+        skipped.update(*map(skipped_fields, data, value, strict=False))
     elif isinstance(data, list) and isinstance(value, set | frozenset):
         # A set has lost the order of its items, so each is compared with one item of each class.
         samples = {type(item): item for item in value if _fields({}, item) is not None}.values()

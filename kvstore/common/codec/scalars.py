@@ -40,6 +40,6 @@ def decode_scalar(data: Any, kind: type[Any]) -> Any:
     if issubclass(kind, Decimal | UUID):
         try:
             return kind(str(data))
-        except (ArithmeticError, ValueError):
+        except ArithmeticError, ValueError:
             raise ValueError(f"{data!r} is not a {kind.__name__}") from None
     return kind(data) if issubclass(kind, PurePath) else data

@@ -129,7 +129,7 @@ def decode(value: bytes) -> tuple[bytes, dict[str, str]]:
 
     try:
         headers = json.loads(head)
-    except (ValueError, RecursionError):  # deeply nested JSON raises RecursionError
+    except ValueError, RecursionError:  # deeply nested JSON raises RecursionError
         return value, {}
     if isinstance(headers, dict) and all(isinstance(text, str) for text in headers.values()):
         return body, headers

@@ -133,7 +133,7 @@ class Exchange:
             except Compacted as error:
                 log.warning("broadcasts may have been compacted before they were read", exchange=self.name)
                 start = error.compact_revision
-            except (Unavailable, Overloaded):
+            except Unavailable, Overloaded:
                 await asyncio.sleep(RETRY_SECONDS)
 
 

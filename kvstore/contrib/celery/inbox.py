@@ -66,7 +66,7 @@ class Inbox:
             self._reader.settimeout(timeout)
         try:
             self._reader.recv(64)  # also discards any surplus bytes
-        except (TimeoutError, BlockingIOError):
+        except TimeoutError, BlockingIOError:
             return False
 
         self._is_signalled = False

@@ -76,7 +76,7 @@ def updates(
     timeout: float | None,
     interval: float | None,
     on_interval: Callable[[], object] | None,
-) -> Generator[tuple[bytes, bytes], None, None]:
+) -> Generator[tuple[bytes, bytes]]:
     """Yield each key with its current value and with all later ones, until the caller has emptied `pending`."""
     deadline = math.inf if timeout is None else time.monotonic() + timeout
     thread = loop_thread()

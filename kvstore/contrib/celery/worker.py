@@ -78,7 +78,7 @@ class Worker:
     async def _read_until_lost(self) -> None:
         try:
             await self._session.run(self._read())
-        except (SessionExpired, NotFound):
+        except SessionExpired, NotFound:
             self._unacknowledged.clear()
             self._raise_in_consumer(SessionExpired("the worker's lease has expired, and its messages were requeued"))
         except ClientError as error:
@@ -151,7 +151,7 @@ class Worker:
             except (*OUTAGE_ERRORS, Overloaded):
                 await asyncio.sleep(RETRY_SECONDS)
                 continue
-            except (StaleAttempt, NotFound):
+            except StaleAttempt, NotFound:
                 pass  # the cluster has already taken the message back
             except ClientError as error:
                 self._raise_in_consumer(error)

@@ -51,13 +51,11 @@ class KvstoreBackend(BaseTaskBackend):
         """The checked OPTIONS. They are read on first use, so that `check` can report a mistake in them."""
         return Options(self.alias, self.options)  # Django sets `self.options` to the raw dict
 
-    def validate_task(self, task: "base.Task[..., Any]") -> None:
+    def validate_task(self, task: base.Task[..., Any]) -> None:
         # Django documents that `run_after` may be a timedelta, but its own validation fails on one.
         super().validate_task(_with_absolute_time(task))
 
-    def enqueue(
-        self, task: "base.Task[..., T]", args: Sequence[Any], kwargs: Mapping[str, Any]
-    ) -> "base.TaskResult[T]":
+    def enqueue(self, task: base.Task[..., T], args: Sequence[Any], kwargs: Mapping[str, Any]) -> base.TaskResult[T]:
         message, result = self._prepare(task, args, kwargs)
         send = partial(self._send_after_commit, message, result)
         if self.settings.enqueue_on_commit and defer_until_commit(message, send):
@@ -67,8 +65,8 @@ class KvstoreBackend(BaseTaskBackend):
         return result
 
     async def aenqueue(
-        self, task: "base.Task[..., T]", args: Sequence[Any], kwargs: Mapping[str, Any]
-    ) -> "base.TaskResult[T]":
+        self, task: base.Task[..., T], args: Sequence[Any], kwargs: Mapping[str, Any]
+    ) -> base.TaskResult[T]:
         message, result = self._prepare(task, args, kwargs)
         send = partial(self._send_after_commit, message, result)
         # A transaction belongs to the thread that runs this coroutine's queries.
@@ -78,12 +76,12 @@ class KvstoreBackend(BaseTaskBackend):
         await signals.task_enqueued.asend(type(self), task_result=result)
         return result
 
-    def get_result(self, result_id: str) -> "base.TaskResult[Any]":
+    def get_result(self, result_id: str) -> base.TaskResult[Any]:
         _refuse_deferred(str(result_id))
         stored = loop_thread().run(read_task(self.settings, str(result_id)))
         return build_result(self.alias, stored)
 
-    async def aget_result(self, result_id: str) -> "base.TaskResult[Any]":
+    async def aget_result(self, result_id: str) -> base.TaskResult[Any]:
         try:
             stored = await loop_thread().run_async(read_task(self.settings, str(result_id)))
         except exceptions.TaskResultDoesNotExist:
@@ -123,14 +121,14 @@ class KvstoreBackend(BaseTaskBackend):
             except InvalidOption as error:
                 yield checks.Error(f"TASKS[{self.alias!r}]['QUEUES']: {error}", id="kvstore.E003")
 
-    def _shares_queues_with(self, other: "KvstoreBackend") -> bool:
+    def _shares_queues_with(self, other: KvstoreBackend) -> bool:
         if not self.queues or not other.queues:  # a backend without QUEUES accepts every queue
             return True
         return not set(self.queues).isdisjoint(other.queues)
 
     def _prepare(
-        self, task: "base.Task[..., T]", args: Sequence[Any], kwargs: Mapping[str, Any]
-    ) -> "tuple[Task, base.TaskResult[T]]":
+        self, task: base.Task[..., T], args: Sequence[Any], kwargs: Mapping[str, Any]
+    ) -> tuple[Task, base.TaskResult[T]]:
         """Return the message to submit, and a result that shows the arguments as a worker will decode them."""
         task = _with_absolute_time(task)
         message = build_message(self, task, args, kwargs, enqueued_at=time.time())
@@ -141,7 +139,7 @@ class KvstoreBackend(BaseTaskBackend):
         result = records.task_result(task, id_=message.id, enqueued=enqueued, args=task_args, kwargs=task_kwargs)
         return message, result
 
-    def _send_after_commit(self, message: Task, result: "base.TaskResult[Any]") -> None:
+    def _send_after_commit(self, message: Task, result: base.TaskResult[Any]) -> None:
         try:
             self._send(message)
         except BaseException:
@@ -168,6 +166,6 @@ def _refuse_deferred(id_: str) -> None:
         raise exceptions.TaskResultDoesNotExist(f"the task {id_} is not sent until its SQL transaction commits")
 
 
-def _with_absolute_time(task: "base.Task[..., T]") -> "base.Task[..., T]":
+def _with_absolute_time(task: base.Task[..., T]) -> base.Task[..., T]:
     run_after: object = task.run_after
     return task.using(run_after=timezone.now() + run_after) if isinstance(run_after, timedelta) else task

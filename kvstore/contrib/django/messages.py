@@ -34,12 +34,12 @@ class Backend(Protocol):
     def alias(self) -> str: ...
     @property
     def settings(self) -> Options: ...
-    def validate_task(self, task: "base.Task[..., Any]") -> None: ...
+    def validate_task(self, task: base.Task[..., Any]) -> None: ...
 
 
 def build_message(
     backend: Backend,
-    task: "base.Task[..., Any]",
+    task: base.Task[..., Any],
     args: Sequence[Any],
     kwargs: Mapping[str, Any],
     enqueued_at: float | None,
@@ -73,7 +73,7 @@ def build_message(
         raise also_as(InvalidTask, error) from None
 
 
-def _checked_run_after(task: "base.Task[..., Any]") -> float | None:
+def _checked_run_after(task: base.Task[..., Any]) -> float | None:
     """Return the task's `run_after` as a Unix time, if it has one."""
     if task.run_after is None:
         return None

@@ -76,7 +76,7 @@ class Options:
             _APPS[key] = self.new_app()
         return _APPS[key]
 
-    def conflicts_with(self, other: "Options") -> bool:
+    def conflicts_with(self, other: Options) -> bool:
         """Return whether a worker would record attempts where the other backend does not look for them."""
         return self._endpoints == other._endpoints and self.prefix != other.prefix
 

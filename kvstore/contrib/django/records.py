@@ -54,7 +54,7 @@ def extract_enqueued(alias: str, payload_kwargs: Mapping[str, Any]) -> tuple[Enq
     return Enqueued(**kwargs.pop(ENQUEUED, {"backend": alias})), kwargs
 
 
-def find_task(path: str, *, name_in_error: str) -> "base.Task[..., Any]":
+def find_task(path: str, *, name_in_error: str) -> base.Task[..., Any]:
     """Import a task. Anything but a `Task` is rejected, so that queue writers cannot run arbitrary functions."""
     task = import_string(path)
     if not isinstance(task, base.Task):
@@ -62,7 +62,7 @@ def find_task(path: str, *, name_in_error: str) -> "base.Task[..., Any]":
     return task
 
 
-def check_numbers(task: "base.Task[..., Any]", args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
+def check_numbers(task: base.Task[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
     """Raise `ChangedData` if an argument has text where the task's function declares a number or a container."""
     context = [None] if task.takes_context else []
     if problem := parameters_of(task.func).misplaced_text(task.module_path, [*context, *args], kwargs):
@@ -87,7 +87,7 @@ def shortened(runs: Sequence[Run]) -> list[Run]:
     return kept
 
 
-def as_enqueued(task: "base.Task[..., Any]", enqueued: Enqueued) -> "base.Task[..., Any]":
+def as_enqueued(task: base.Task[..., Any], enqueued: Enqueued) -> base.Task[..., Any]:
     return task.using(
         backend=enqueued.backend,
         queue_name=enqueued.queue,
@@ -97,7 +97,7 @@ def as_enqueued(task: "base.Task[..., Any]", enqueued: Enqueued) -> "base.Task[.
 
 
 def task_result(
-    task: "base.Task[..., Any]",
+    task: base.Task[..., Any],
     *,
     id_: str,
     enqueued: Enqueued,
@@ -107,7 +107,7 @@ def task_result(
     status: str = "READY",
     finished: float | None = None,
     value: object = None,
-) -> "base.TaskResult[Any]":
+) -> base.TaskResult[Any]:
     # The times of enqueuing, starting and finishing come from different machines' clocks. Keep them in order by raising
     # each to at least the previous one.
     times = [max(run.time, enqueued.time or 0) for run in runs]

@@ -44,11 +44,11 @@ async def read_task(options: Options, id_: str) -> StoredTask:
         # There was an attempt, but it has no record. The task may have completed between the two reads.
         newer = await client.tasks.get(id_)
         return StoredTask(newer if newer.state == "done" else info, runs=[])
-    except (NotFound, InvalidRequest, UnicodeError):
+    except NotFound, InvalidRequest, UnicodeError:
         raise exceptions.TaskResultDoesNotExist(id_) from None
 
 
-def build_result(alias: str, stored: StoredTask) -> "base.TaskResult[Any]":
+def build_result(alias: str, stored: StoredTask) -> base.TaskResult[Any]:
     """Import the task's code, and decode its arguments and outcome. `alias` names the backend that has read it."""
     info = stored.info
     try:
@@ -88,7 +88,7 @@ def _value_and_runs(stored: StoredTask) -> tuple[object, list[Run]]:
     return result["value"], [Run(**run) for run in result["runs"]]
 
 
-def _unrecorded_errors(info: TaskInfo, runs: Sequence[Run]) -> "list[base.TaskError]":
+def _unrecorded_errors(info: TaskInfo, runs: Sequence[Run]) -> list[base.TaskError]:
     """Return the error of a task that has ended without raising an exception, as after a timeout."""
     if info.state == "cancelled":
         return [_error(TaskCancelled, "the task was cancelled")]
@@ -105,5 +105,5 @@ def _status(info: TaskInfo, runs: Sequence[Run]) -> str:
     return FINISHED.get(info.state, "READY")
 
 
-def _error(kind: type[Exception], text: str) -> "base.TaskError":
+def _error(kind: type[Exception], text: str) -> base.TaskError:
     return base.TaskError(exception_class_path=records.class_path(kind), traceback=text)

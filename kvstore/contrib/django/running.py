@@ -32,7 +32,7 @@ log = Logger(__name__)
 class TaskRunner:
     """Adapts a Django task to a kvstore worker, which calls `run` for each attempt."""
 
-    def __init__(self, backend: KvstoreBackend, task: "base.Task[..., Any]") -> None:
+    def __init__(self, backend: KvstoreBackend, task: base.Task[..., Any]) -> None:
         self._backend = backend
         self._task = task
         self._parameters = records.parameters_of(task.func)
@@ -82,7 +82,7 @@ class TaskRunner:
 class _Execution:
     """Calls a task's function once, records that attempt, and sends Django's signals."""
 
-    task: "base.Task[..., Any]"
+    task: base.Task[..., Any]
     args: Sequence[Any]
     kwargs: dict[str, Any]
     enqueued: Enqueued
@@ -131,7 +131,7 @@ class _Execution:
         result = self._result(status, finished=time.time(), value=value)
         signals.task_finished.send_robust(type(self.backend), task_result=result)
 
-    def _result(self, status: str, finished: float | None = None, value: object = None) -> "base.TaskResult[Any]":
+    def _result(self, status: str, finished: float | None = None, value: object = None) -> base.TaskResult[Any]:
         return records.task_result(
             self.task,
             id_=self.attempt.id,
@@ -145,7 +145,7 @@ class _Execution:
         )
 
 
-def _call(task: "base.Task[..., Any]", args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
+def _call(task: base.Task[..., Any], args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
     limit = current()._time_limit
     if limit is None or not iscoroutinefunction(task.func):
         return task.call(*args, **kwargs)

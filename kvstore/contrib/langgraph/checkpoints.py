@@ -39,10 +39,10 @@ class State(NamedTuple):
         return packb(tuple(self))
 
     @staticmethod
-    def decode(value: bytes) -> "State":
+    def decode(value: bytes) -> State:
         return State(*_restore_tuples(unpackb(value)))
 
-    def summary(self) -> "Summary":
+    def summary(self) -> Summary:
         _type, metadata = self.metadata
         is_small = len(metadata) <= SUMMARY_METADATA_BYTES
         return Summary(self.metadata if is_small else None, self.run)
@@ -58,7 +58,7 @@ class Summary(NamedTuple):
         return packb(tuple(self))
 
     @staticmethod
-    def decode(value: bytes) -> "Summary":
+    def decode(value: bytes) -> Summary:
         return Summary(*_restore_tuples(unpackb(value)))
 
 

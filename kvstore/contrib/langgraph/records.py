@@ -49,7 +49,7 @@ class _SplitRecord(NamedTuple):
         return b"%b%b %d" % (_SPLIT, self.upload, self.part_count)
 
     @staticmethod
-    def decode(record: bytes) -> "_SplitRecord":
+    def decode(record: bytes) -> _SplitRecord:
         upload, part_count = record[len(_SPLIT) :].split()
         return _SplitRecord(upload, int(part_count))
 

@@ -41,7 +41,7 @@ class _Stored(NamedTuple):
     fields: dict[str, Any]
 
     @staticmethod
-    def of(kv: KeyValue) -> "_Stored":
+    def of(kv: KeyValue) -> _Stored:
         return _Stored(kv, json.loads(kv.value))
 
 

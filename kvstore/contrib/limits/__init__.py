@@ -133,8 +133,8 @@ class AsyncKvstoreStorage(aio.Storage, aio.MovingWindowSupport, aio.SlidingWindo
 
 def _blocking(
     method: Callable[Concatenate[AsyncKvstoreStorage, P], Coroutine[Any, Any, R]],
-) -> Callable[Concatenate["KvstoreStorage", P], R]:
-    def call(self: "KvstoreStorage", /, *args: P.args, **kwargs: P.kwargs) -> R:
+) -> Callable[Concatenate[KvstoreStorage, P], R]:
+    def call(self: KvstoreStorage, /, *args: P.args, **kwargs: P.kwargs) -> R:
         return loop_thread().run(method(self._storage, *args, **kwargs))
 
     return call

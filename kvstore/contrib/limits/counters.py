@@ -25,7 +25,7 @@ class Counter:
     revision: int = 0
 
     @staticmethod
-    def of(key: str, stored: GetResult, remaining: TtlResult) -> "Counter":
+    def of(key: str, stored: GetResult, remaining: TtlResult) -> Counter:
         if not stored.kvs:
             return Counter(key)
         if remaining.ttl is None or remaining.ttl <= EXPIRED_TTL:

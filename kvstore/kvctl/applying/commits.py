@@ -60,7 +60,7 @@ def halves(edits: list[Edit]) -> list[list[Edit]]:
 
 
 async def send(
-    client: "Client", edits: Sequence[Edit], when: "Sequence[Compare]" = (), first: "Sequence[AnyRequest]" = ()
+    client: Client, edits: Sequence[Edit], when: Sequence[Compare] = (), first: Sequence[AnyRequest] = ()
 ) -> TxnResult:
     """Write the edits in one transaction, after the operations `first`."""
     if sum(edit.size for edit in edits) > REQUEST_BYTES_CEILING:
@@ -74,7 +74,7 @@ async def send(
     return await send(client, [replace(edit, after_deadline=None) for edit in edits], when, first)
 
 
-def _operations(edits: Sequence[Edit]) -> "list[AnyRequest]":
+def _operations(edits: Sequence[Edit]) -> list[AnyRequest]:
     from kvstore.client import txn
 
     operations: list[AnyRequest] = []
@@ -106,7 +106,7 @@ class _Part:
 class Commit:
     """Writes one plan. Its methods raise Failure with what has been written so far."""
 
-    def __init__(self, client: "Client", plan: Plan, *, in_parts: bool) -> None:
+    def __init__(self, client: Client, plan: Plan, *, in_parts: bool) -> None:
         self._client = client
         self._plan = plan
         self._in_parts = in_parts

@@ -54,7 +54,7 @@ class Edit:
 
 
 async def compare(
-    client: "Client", keys: KeyRange, revision: int, puts: Iterable[Edit], *, with_ttls: bool
+    client: Client, keys: KeyRange, revision: int, puts: Iterable[Edit], *, with_ttls: bool
 ) -> AsyncIterator[Edit]:
     """Yield an edit for each key that is stored in the range or is among `puts`, also if it changes nothing."""
     unmatched = {edit.key: edit for edit in puts}

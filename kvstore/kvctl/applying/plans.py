@@ -30,7 +30,7 @@ class Plan:
             self.edits.append(edit)
 
 
-async def plan_puts(client: "Client", prefix: bytes, puts: Iterable[Edit]) -> Plan:
+async def plan_puts(client: Client, prefix: bytes, puts: Iterable[Edit]) -> Plan:
     """Plan to have exactly these keys under the prefix."""
     keys = KeyRange.of_prefix(prefix)
     stored = await client.get(*keys, count_only=True)
@@ -43,7 +43,7 @@ async def plan_puts(client: "Client", prefix: bytes, puts: Iterable[Edit]) -> Pl
     return plan
 
 
-async def plan_past(client: "Client", keys: KeyRange, since: dict[str, Any]) -> "tuple[Plan, Differences]":
+async def plan_past(client: Client, keys: KeyRange, since: dict[str, Any]) -> tuple[Plan, Differences]:
     """Plan to undo everything since `from_revision` or `from_time`. Also return the diff, which names that point."""
     diff = await client.diff(*keys, **since, partial=True)  # only messages can be missing, and they are skipped
     stored = await client.get(*keys, revision=diff.to_revision, count_only=True)

@@ -167,7 +167,7 @@ def _read_file(file: Path, prefix: bytes, reading: Reading) -> list[Edit]:
         return [Edit.put(item.key, item.load(), item.deadline, is_leased=item.is_leased) for item in items]
 
 
-async def _read_prefix(client: "Client", source_prefix: bytes, prefix: bytes) -> list[Edit]:
+async def _read_prefix(client: Client, source_prefix: bytes, prefix: bytes) -> list[Edit]:
     with_ttls = bool(await client.find_ttl(source_prefix))
     puts = []
     async for stored in compare(client, KeyRange.of_prefix(source_prefix), 0, [], with_ttls=with_ttls):

@@ -69,7 +69,7 @@ class _MemberReport:
     def was_fully_compared(self) -> bool:
         return self.was_compared and self.tasks_hash is not None
 
-    def agrees_with(self, other: "_MemberReport") -> bool:
+    def agrees_with(self, other: _MemberReport) -> bool:
         return (self.hash, self.tasks_hash) == (other.hash, other.tasks_hash)
 
     def add_hash(self, part_hash: int) -> None:
@@ -144,7 +144,7 @@ async def check(
         say("the keys agree; only the periodic check (--corrupt-check-time) also compares tasks, users and leases")
 
 
-async def _repair_one_from(client: "Client", name: str, reports: dict[int, _MemberReport]) -> None:
+async def _repair_one_from(client: Client, name: str, reports: dict[int, _MemberReport]) -> None:
     """Repair one member that differs from the named one. Repairing several at once could cost the quorum."""
     matches = [member_id for member_id, report in reports.items() if name in (report.name, f"{member_id:x}")]
     if len(matches) != 1:
@@ -193,7 +193,7 @@ def _labelled_line(row: dict[str, str]) -> str:
     return ", ".join(f"{title}: {text}" for title, text in row.items())
 
 
-async def _compare_members(client: "Client", with_tasks: bool) -> tuple[dict[int, _MemberReport], list[bytes]]:
+async def _compare_members(client: Client, with_tasks: bool) -> tuple[dict[int, _MemberReport], list[bytes]]:
     """Return the reports by member ID, and the keys on which no majority agrees."""
     reports: dict[int, _MemberReport] = {}
     disputed_keys: list[bytes] = []
@@ -214,7 +214,7 @@ async def _compare_members(client: "Client", with_tasks: bool) -> tuple[dict[int
     return reports, disputed_keys
 
 
-async def _request_parts(client: "Client", with_tasks: bool) -> "AsyncIterator[CheckResponse]":
+async def _request_parts(client: Client, with_tasks: bool) -> AsyncIterator[CheckResponse]:
     """Yield the result of each part, and show the progress. All parts are compared at the revision of the first."""
     from kvstore.pb.peer_pb2 import CheckRequest
 
@@ -235,7 +235,7 @@ def _show_progress(text: str) -> None:
         print(f"\r\x1b[K{text}", end="", file=sys.stderr, flush=True)
 
 
-async def _repair(client: "Client", members: list[int], source: int = 0) -> None:
+async def _repair(client: Client, members: list[int], source: int = 0) -> None:
     from kvstore.pb.peer_pb2 import RepairRequest
 
     for member in members:

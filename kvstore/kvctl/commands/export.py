@@ -109,7 +109,7 @@ def _report(context: Context, destination: Path, count: int, revision: int, left
         )
 
 
-async def _read_keys(client: "Client", prefix: bytes, revision: int, with_ttls: bool, warn: Warnings) -> Keys:
+async def _read_keys(client: Client, prefix: bytes, revision: int, with_ttls: bool, warn: Warnings) -> Keys:
     async for page in pages(client, prefix, revision):
         deadlines = await read_deadlines(client, [kv.key for kv in page]) if with_ttls else {}
         for kv in page:

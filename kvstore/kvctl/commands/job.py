@@ -65,7 +65,7 @@ async def job_run(
         raise Failure(f"{job}: no member completed the job")
 
 
-async def _default_keep(client: "Client") -> int:
+async def _default_keep(client: Client) -> int:
     """Return the default of --keep, which is high enough not to delete any backup that a schedule would keep."""
     counts = [BACKUPS_KEPT]
     for schedule in await client.tasks.schedules():
@@ -77,7 +77,7 @@ async def _default_keep(client: "Client") -> int:
     return KEEP_ALL if KEEP_ALL in counts else max(counts)
 
 
-async def _run(client: "Client", queue: str, name: str, arguments: dict[str, Any]) -> "TaskInfo":
+async def _run(client: Client, queue: str, name: str, arguments: dict[str, Any]) -> TaskInfo:
     """Submit the job as a task, and return the task once it has completed."""
     from kvstore.tasks.function import TaskOptions, make_task
 
@@ -92,7 +92,7 @@ async def _run(client: "Client", queue: str, name: str, arguments: dict[str, Any
                 return task
 
 
-def _result(task: "TaskInfo") -> dict[str, Any]:
+def _result(task: TaskInfo) -> dict[str, Any]:
     if task.state == "done":
         return dict(json.loads(task.result))
     return {"member": "any member with a --backup-dir", "error": note(task) or task.state}

@@ -123,9 +123,9 @@ async def put(
 
 
 async def put_if(
-    client: "Client",
-    conditions: "list[Compare]",
-    request: "PutRequest | KeysPutRequest",
+    client: Client,
+    conditions: list[Compare],
+    request: PutRequest | KeysPutRequest,
     idempotency_key: str | None = None,
 ) -> PutResult:
     """Write a key if the conditions hold. Otherwise, raise a Failure that tells the key's state."""
@@ -286,7 +286,7 @@ async def del_(
     write_result(result, context.write_out)
 
 
-async def _delete_in_chunks(client: "Client", first_key: bytes, end: bytes, size: int, prev_kv: bool) -> DeleteResult:
+async def _delete_in_chunks(client: Client, first_key: bytes, end: bytes, size: int, prev_kv: bool) -> DeleteResult:
     """Delete a range in chunks and merge the results. This is not atomic: each chunk has its own revision."""
     deleted = 0
     prev_kvs: tuple[KeyValue, ...] = ()

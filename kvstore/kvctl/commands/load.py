@@ -79,7 +79,7 @@ class Outcome:
 
 
 @asynccontextmanager
-async def _load_clients(context: Context, count: int, prefix: str, compact: bool) -> "AsyncIterator[list[Client]]":
+async def _load_clients(context: Context, count: int, prefix: str, compact: bool) -> AsyncIterator[list[Client]]:
     """Yield the clients for a load test. The prefix must be empty, and is cleared afterwards."""
     raw_prefix = os.fsencode(prefix)
     async with AsyncExitStack() as stack:
@@ -94,14 +94,14 @@ async def _load_clients(context: Context, count: int, prefix: str, compact: bool
             await clients[0].compact(deleted.header.revision)
 
 
-async def put_all(clients: "list[Client]", prefix: bytes, count: int, rate: float, progress: Progress) -> Outcome:
+async def put_all(clients: list[Client], prefix: bytes, count: int, rate: float, progress: Progress) -> Outcome:
     """Put `count` random keys, at most `rate` per second (0 is unlimited). Each client has one request in flight."""
     outcome = Outcome()
     loop = asyncio.get_running_loop()
     numbers = iter(range(count))  # shared by the workers, so that each put is made once
     began = loop.time()
 
-    async def worker(client: "Client") -> None:
+    async def worker(client: Client) -> None:
         for number in numbers:
             if rate:
                 await asyncio.sleep(began + number / rate - loop.time())

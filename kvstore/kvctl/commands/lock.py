@@ -57,12 +57,12 @@ async def run_unless_stopped(stop_signal: StopSignal, work: Coroutine[Any, Any, 
     return await task
 
 
-def _watch_lease(held: "LockBase") -> "asyncio.Task[None]":
+def _watch_lease(held: LockBase) -> asyncio.Task[None]:
     """Return a task that ends with the lease. Unlike `lost`, it leaves the release to report a loss that comes late."""
     return asyncio.create_task(held._session._wait_until_lost())
 
 
-async def _hold_until_stopped(stop_signal: StopSignal, held: "LockBase", message: str) -> None:
+async def _hold_until_stopped(stop_signal: StopSignal, held: LockBase, message: str) -> None:
     """Wait for a signal. If the lease is lost first, raise Failure with the message and the cause."""
     task = _watch_lease(held)
     try:
@@ -73,7 +73,7 @@ async def _hold_until_stopped(stop_signal: StopSignal, held: "LockBase", message
         raise Failure(f"{message} ({held._session._loss})")
 
 
-async def wait_for_any(*futures: "asyncio.Future[Any]") -> None:
+async def wait_for_any(*futures: asyncio.Future[Any]) -> None:
     """Wait until any of the futures is done."""
     await asyncio.wait(futures, return_when=asyncio.FIRST_COMPLETED)
 
@@ -120,7 +120,7 @@ async def lock(
         raise typer.Exit(code)
 
 
-async def run_locked(acquired_lock: "Lock", command: list[str], stop_signal: StopSignal) -> int:
+async def run_locked(acquired_lock: Lock, command: list[str], stop_signal: StopSignal) -> int:
     """Run the command and return its exit code, or 128 plus the signal number if a signal killed it."""
     if stop_signal.done():
         raise asyncio.CancelledError

@@ -101,7 +101,7 @@ def split_urls(text: str) -> list[str]:
     return urls
 
 
-async def member_id(client: "Client", text: str) -> int:
+async def member_id(client: Client, text: str) -> int:
     """Return the ID that `text` is, if a member has it, and otherwise the ID of the member with that name.
 
     An ID that no member has is returned too, so that the cluster rejects it with its own error.
@@ -237,7 +237,7 @@ async def member_remove(context: SimpleOrJson, member: IdOrName) -> None:
     _show_change(context, result, target, "removed from")
 
 
-async def removed(client: "Client", member: int) -> MemberList:
+async def removed(client: Client, member: int) -> MemberList:
     """Remove a member, retrying once after a leader change. The retry is safe because IDs are never reused."""
     try:
         return await client.member_remove(member)

@@ -64,7 +64,7 @@ async def subscription_list(context: Context) -> None:
         context.show(document, _line(subscription))
 
 
-def _line(subscription: "SubscriptionInfo") -> str:
+def _line(subscription: SubscriptionInfo) -> str:
     """Return the line for scripts, which has the words "readers" and "parked"."""
     counts = (
         f"{_backlog_text(subscription)} waiting",
@@ -84,7 +84,7 @@ def _line(subscription: "SubscriptionInfo") -> str:
     return line
 
 
-def _row(subscription: "SubscriptionInfo") -> tuple[object, ...]:
+def _row(subscription: SubscriptionInfo) -> tuple[object, ...]:
     return (
         escaped(subscription.name),
         _source_text(subscription),
@@ -99,7 +99,7 @@ def _row(subscription: "SubscriptionInfo") -> tuple[object, ...]:
     )
 
 
-def _source_text(subscription: "SubscriptionInfo") -> str:
+def _source_text(subscription: SubscriptionInfo) -> str:
     """Describe what the subscription consumes: a topic, a range of keys or one key."""
     if _has_unknown_keys(subscription):
         return "unknown keys"
@@ -110,7 +110,7 @@ def _source_text(subscription: "SubscriptionInfo") -> str:
     return text_of(subscription.key)
 
 
-def _backlog_text(subscription: "SubscriptionInfo") -> str:
+def _backlog_text(subscription: SubscriptionInfo) -> str:
     if _has_unknown_keys(subscription):
         return "?"
     if subscription.has_more:  # the member stopped counting early
@@ -118,7 +118,7 @@ def _backlog_text(subscription: "SubscriptionInfo") -> str:
     return str(subscription.waiting)
 
 
-def _has_unknown_keys(subscription: "SubscriptionInfo") -> bool:
+def _has_unknown_keys(subscription: SubscriptionInfo) -> bool:
     """Return whether the member did not report which keys the subscription consumes.
 
     That happens if the subscription is not registered, or if the user may not read its keys.
@@ -240,13 +240,13 @@ async def subscription_dead_letters(
         raise Failure("; ".join(f"skipped {number}: {reason}" for reason, number in skipped.items()))
 
 
-def _dead_letter_row(letter: "DeadLetter") -> tuple[str, ...]:
+def _dead_letter_row(letter: DeadLetter) -> tuple[str, ...]:
     # If retention has pruned the message, only its key is known.
     content = message_row(letter.message) if letter.message else ("", "", text_of(letter.key), "", "")
     return letter.id, *content, last_line(letter.error)
 
 
-def _print_dead_letter(context: Context, letter: "DeadLetter") -> None:
+def _print_dead_letter(context: Context, letter: DeadLetter) -> None:
     if context.is_json:
         document = present(id=letter.id, error=letter.error, attempts=letter.attempts)
         if letter.message:

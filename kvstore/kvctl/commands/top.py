@@ -56,16 +56,16 @@ async def top(
             return
 
 
-def rankings(loads: "list[Load]", limit: int) -> dict[str, list[dict[str, Any]]]:
+def rankings(loads: list[Load], limit: int) -> dict[str, list[dict[str, Any]]]:
     """Return the rows of each table. A client is a user on a host, since a program may connect for each request."""
     requests = sum(load.requests for load in loads) or 1
     size = sum(load.received_bytes + load.sent_bytes for load in loads) or 1
     seconds = sum(load.seconds for load in loads) or 1
 
-    def share(load: "Load") -> float:
+    def share(load: Load) -> float:
         return load.requests / requests + (load.received_bytes + load.sent_bytes) / size + load.seconds / seconds
 
-    def ranked(group_of: "Callable[[Load], Hashable]", weight: "Callable[[Load], float]") -> list[dict[str, Any]]:
+    def ranked(group_of: Callable[[Load], Hashable], weight: Callable[[Load], float]) -> list[dict[str, Any]]:
         groups = defaultdict(list)
         for load in filter(group_of, loads):
             groups[group_of(load)].append(load)
@@ -81,10 +81,10 @@ def rankings(loads: "list[Load]", limit: int) -> dict[str, list[dict[str, Any]]]
     }
 
 
-def _total(group: "list[Load]", weight: "Callable[[Load], float]") -> dict[str, Any]:
+def _total(group: list[Load], weight: Callable[[Load], float]) -> dict[str, Any]:
     """Add up a group, and describe it by what has more than half of its weight."""
 
-    def majority(text_of: "Callable[[Load], str]") -> str:
+    def majority(text_of: Callable[[Load], str]) -> str:
         weights: dict[str, float] = defaultdict(float)
         for load in group:
             weights[text_of(load)] += weight(load)
@@ -101,11 +101,11 @@ def _total(group: "list[Load]", weight: "Callable[[Load], float]") -> dict[str, 
     }
 
 
-def _host(load: "Load") -> str:
+def _host(load: Load) -> str:
     return load.address.rpartition(":")[0]
 
 
-def _folder(load: "Load") -> str:
+def _folder(load: Load) -> str:
     """Return `jobs/*` for the key `jobs/17`, so that a flood of distinct keys has a name."""
     return load.key.rpartition("/")[0] + "/*" if "/" in load.key and not load.key.startswith("[") else ""
 

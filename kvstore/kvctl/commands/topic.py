@@ -152,20 +152,20 @@ def _parse_age(text: str | None) -> float | None:
         raise usage(f"topic limit: --max-age must be a duration such as 12h or 7d, not {text!r}") from None
 
 
-def _limits_json(limits: "TopicLimits") -> dict[str, Any]:
+def _limits_json(limits: TopicLimits) -> dict[str, Any]:
     fields = asdict(limits)
     if not limits.keep_keys:
         del fields["keep_keys"]  # scripts see this field only if it is set
     return fields
 
 
-def _limits_row(limits: "TopicLimits") -> tuple[object, ...]:
+def _limits_row(limits: TopicLimits) -> tuple[object, ...]:
     age = duration(limits.max_age) if limits.max_age else "unlimited"
     size_limit = size(limits.max_bytes) if limits.max_bytes else "unlimited"
     return escaped(limits.topic), age, size_limit, limits.max_messages or "unlimited", limits.keep_keys
 
 
-def _limits_line(limits: "TopicLimits") -> str:
+def _limits_line(limits: TopicLimits) -> str:
     topic, age, size_limit, messages, keeps_keys = _limits_row(limits)
     if keeps_keys:
         return f"{topic}: keeps its keys"

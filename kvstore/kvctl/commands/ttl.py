@@ -37,7 +37,7 @@ def new_ttl(text: str | None, persist: bool) -> float | None:
     return parse_ttl(text, "expire")
 
 
-async def _run(context: Context, operation: "AnyRequest", key: str) -> None:
+async def _run(context: Context, operation: AnyRequest, key: str) -> None:
     """Run the operation in a txn, because a txn's result has the header that the JSON output needs."""
     txn_result = await context.client.txn(then=[operation])
     result = replace(txn_result.responses[0], header=txn_result.header)

@@ -102,7 +102,7 @@ def _first_line_as_json(file: IO[str]) -> Node | None:
     line = next(_content_lines(file), "")
     try:
         [document] = parse_json(line)  # also raises ValueError unless there is exactly one document
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return None
     is_object_or_array = line.startswith(("{", "["))
     return document if is_object_or_array else None

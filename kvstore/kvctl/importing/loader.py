@@ -35,7 +35,7 @@ R = TypeVar("R")
 class Import:
     """One run of `kvctl import`."""
 
-    client: "Client"
+    client: Client
     acked_file: IO[bytes] | None  # the file of --acked, which gets a JSON line for each acknowledged item
     left_out: LeftOut
     leased: Leased

@@ -26,13 +26,13 @@ _JSON: Final = json.JSONDecoder(parse_int=str, parse_float=str)
 class Mapping:
     """An object's names and values. Unlike a dict, it can have the same name twice."""
 
-    pairs: list[tuple[str, "Node"]]
+    pairs: list[tuple[str, Node]]
 
 
 @dataclass(frozen=True, slots=True)
 class Node:
     line: int  # the line number, counted from 1, or _NO_LINE if it is unknown
-    value: "str | bytes | list[Node] | Mapping | None"
+    value: str | bytes | list[Node] | Mapping | None
     is_literal: bool = False  # a JSON number, boolean or null
 
 

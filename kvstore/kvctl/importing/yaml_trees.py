@@ -43,7 +43,7 @@ def parse_yaml(text: str) -> list[Node]:
     except yaml.reader.ReaderError as error:
         line = text.count("\n", 0, error.position) + 1
         raise Unreadable(f"line {line}: not valid YAML: {error.reason}") from None
-    except (ValueError, OverflowError):  # PyYAML does not check the range of numbers in escapes and directives
+    except ValueError, OverflowError:  # PyYAML does not check the range of numbers in escapes and directives
         cause = "the number in an escape sequence or a directive is too large"
         raise Unreadable(f"line {loader.line + 1}: not valid YAML: {cause}") from None
 
@@ -61,7 +61,7 @@ class _Expander:
         self._bytes_left = bytes_max
         self._ancestors: set[int] = set()  # the id() of each node that is being expanded, to detect cycles
 
-    def expand(self, yaml_node: "yaml.Node") -> Node:
+    def expand(self, yaml_node: yaml.Node) -> Node:
         """Convert one of PyYAML's nodes with its descendants, and count their size against the limit."""
         import yaml
 
@@ -88,7 +88,7 @@ class _Expander:
         self._ancestors.remove(id(yaml_node))
         return Node(line, value)
 
-    def _expand_mapping(self, yaml_node: "yaml.MappingNode") -> Mapping:
+    def _expand_mapping(self, yaml_node: yaml.MappingNode) -> Mapping:
         import yaml
 
         pairs: list[tuple[str, Node]] = []

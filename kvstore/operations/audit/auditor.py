@@ -33,7 +33,7 @@ class Auditor:
     def __init__(self, store: MvccStore, auth: Auth, tasks: Tasks) -> None:
         self._events = Events(store, auth, tasks)
 
-    def method(self, path: str) -> "MethodAuditor | None":
+    def method(self, path: str) -> MethodAuditor | None:
         """Return the auditor of a method, or None if none of its requests is ever logged."""
         audit_log = self._events.audit_log
         if audit_log is not None:

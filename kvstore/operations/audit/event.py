@@ -27,11 +27,11 @@ class EventSink(Protocol):
     store: MvccStore
     auth: Auth
     tasks: Tasks
-    in_flight: "set[Event]"
+    in_flight: set[Event]
 
-    def log_start(self, event: "Event") -> None: ...
+    def log_start(self, event: Event) -> None: ...
 
-    def add_ended(self, event: "Event") -> None: ...
+    def add_ended(self, event: Event) -> None: ...
 
 
 class Event:

@@ -81,7 +81,7 @@ def _member_event(line: str) -> Event | None:
     try:
         fact = json.loads(line)
         return Event(fact["ns"] / 1e6, f"n{fact['node']}", f"t{fact['term']} {fact['fact']}")
-    except (ValueError, KeyError, TypeError):
+    except ValueError, KeyError, TypeError:
         return None  # the line was truncated when the member exited
 
 

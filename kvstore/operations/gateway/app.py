@@ -53,7 +53,7 @@ if TYPE_CHECKING:
 class Handovers:
     """A member's two HTTP/1.1 servers: `clients` serves everything, and `metrics` only metrics and health."""
 
-    def __init__(self, config: "ServerConfig", pages: "Pages", auth: Auth, local: "LocalMethods") -> None:
+    def __init__(self, config: ServerConfig, pages: Pages, auth: Auth, local: LocalMethods) -> None:
         """Call this on the event loop. `local` holds the RPC methods that the JSON gateway calls."""
         bytes_max = config.max_request_bytes + REQUEST_OVERHEAD_BYTES
         gateway = Gateway(local, bytes_max, all_ops_max(config.max_txn_ops))
@@ -75,7 +75,7 @@ class Handovers:
         self.metrics = Http1Handover(audited(metrics, STREAM.get()))
 
 
-def _own_hosts(config: "ServerConfig") -> frozenset[str]:
+def _own_hosts(config: ServerConfig) -> frozenset[str]:
     """Return the host names that the settings give to this member."""
     urls = (*config.advertise_client_urls, *config.initial_advertise_peer_urls)
     listed = (*config.host_whitelist, *(config.cluster_key.hosts if config.cluster_key else ()))

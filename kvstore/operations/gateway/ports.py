@@ -34,9 +34,7 @@ WAITING_MAX: Final = 20_000  # maximum number of connections waiting for app.py 
 class HttpPorts:
     """Opens and closes a member's HTTP/1.1 ports, and loads their servers on first use."""
 
-    def __init__(
-        self, config: "ServerConfig", tls: "ServerTls | None", load: "Callable[[], Awaitable[Handovers]]"
-    ) -> None:
+    def __init__(self, config: ServerConfig, tls: ServerTls | None, load: Callable[[], Awaitable[Handovers]]) -> None:
         self._config = config
         self._tls = tls
         self._load_handovers = load
@@ -65,7 +63,7 @@ class HttpPorts:
         return await self._listen(urls, handovers.clients, self._tls, Callers.CLIENTS)
 
     async def _listen(
-        self, urls: list[str], handover: "Http1Handover", tls: "ServerTls | None", callers: Callers
+        self, urls: list[str], handover: Http1Handover, tls: ServerTls | None, callers: Callers
     ) -> list[str]:
         from kvstore.rpc.server.http1 import Http1Listener
 
@@ -73,13 +71,13 @@ class HttpPorts:
         self._listeners.append(listener)
         return await listener.start(urls)
 
-    async def handovers(self) -> "Handovers":
+    async def handovers(self) -> Handovers:
         """Return the HTTP/1.1 servers. The first call loads them."""
         if self._loading is None:
             self._loading = asyncio.create_task(self._load())
         return await asyncio.shield(self._loading)  # other requests may be waiting for the same task
 
-    async def _load(self) -> "Handovers":
+    async def _load(self) -> Handovers:
         self._handovers = await self._load_handovers()
         return self._handovers
 

@@ -60,7 +60,7 @@ class _Order:
     id: str
 
     @staticmethod
-    def parse(body: bytes) -> "_Order":
+    def parse(body: bytes) -> _Order:
         """Raises KvError."""
         if sum(map(body.count, b",[{")) > BODY_MARKS_MAX:
             raise KvError(Code.INVALID_ARGUMENT, "kvstore: the request has too many values")

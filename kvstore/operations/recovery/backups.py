@@ -97,7 +97,7 @@ class _FrozenCopy:
         await in_thread(lambda: shutil.rmtree(self.folder, ignore_errors=True))
 
 
-async def _read_ahead(frozen: _FrozenCopy) -> AsyncGenerator[tuple[bytes, int], None]:
+async def _read_ahead(frozen: _FrozenCopy) -> AsyncGenerator[tuple[bytes, int]]:
     """Yield (part, store bytes left to read). A thread makes the next part while the caller sends this one."""
     loop = asyncio.get_running_loop()
     parts = frozen.encoded(key=None)
@@ -133,7 +133,7 @@ class Backups:
         """Read the key with which new backups are encrypted. Raises BackupError."""
         return codec.read_key(self._replica.config.backup_key_file)
 
-    async def stream(self) -> AsyncGenerator[tuple[bytes, int], None]:
+    async def stream(self) -> AsyncGenerator[tuple[bytes, int]]:
         """Yield an unencrypted backup as (part, store bytes left to read) pairs. Raises KvError."""
         try:
             async with self.frozen_copy() as frozen, aclosing(_read_ahead(frozen)) as parts:

@@ -55,7 +55,7 @@ class PartReader:
             last = _LastEntry(part.last, fingerprint(entries[-1]))
             self._meter.advance(part.data_bytes)
 
-    def _downloads(self) -> Iterator[tuple[Part, "Future[Contents]"]]:
+    def _downloads(self) -> Iterator[tuple[Part, Future[Contents]]]:
         """Yield the parts in order, each with its download. Up to DOWNLOADS of them run ahead."""
         ahead: deque[tuple[Part, Future[Contents]]] = deque()
         with ThreadPoolExecutor(DOWNLOADS) as pool:
@@ -66,7 +66,7 @@ class PartReader:
             yield from ahead
 
     def _checked_entries(
-        self, part: Part, download: "Future[Contents]", timeline_name: str, last: _LastEntry
+        self, part: Part, download: Future[Contents], timeline_name: str, last: _LastEntry
     ) -> list[Entry]:
         """Wait for the download, and return all entries of the part."""
         bucket = self._timeline.bucket

@@ -122,7 +122,7 @@ class ShippingProgress:
     def _read_note(self) -> int:
         try:
             return int(self._note_path.read_text(encoding="utf-8"))
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return 0
 
     def _write_note(self, time: int) -> None:

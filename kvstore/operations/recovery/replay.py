@@ -55,7 +55,7 @@ async def replay(store: MvccStore, batches: Iterable[list[Entry]], until: Callab
         assert batch[0].index == store.applied_index + 1, f"entry {batch[0].index} after {store.applied_index}"
         try:
             await applier.apply(list(batch))
-        except (OSError, StoreError):
+        except OSError, StoreError:
             raise  # the disk is at fault, not the entry
         except Exception as error:
             index = applier.current_index

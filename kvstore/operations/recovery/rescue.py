@@ -82,7 +82,7 @@ def _copy_store(data_dir: Path, copy_dir: Path, meter: Meter) -> None:
     """Copy the store's files. Hard links are avoided: a later `chown` or disk fault would affect both directories."""
     try:
         files = [file for file in state_directory(data_dir).iterdir() if file.is_file()]
-    except (NotThere, FileNotFoundError, IndexError, UnicodeDecodeError):
+    except NotThere, FileNotFoundError, IndexError, UnicodeDecodeError:
         files = []
     if not any(file.name == "CURRENT" for file in files):  # without this file, RocksDB would create an empty store
         raise RestoreError(f"{data_dir} has no store; {_ADVICE}")

@@ -87,5 +87,5 @@ def _keep_argument(payload: bytes) -> int:
         if args:
             return int(args[0])
         return int(kwargs.get("keep", BACKUPS_KEPT))
-    except (ValueError, TypeError, AttributeError, LookupError, OverflowError):
+    except ValueError, TypeError, AttributeError, LookupError, OverflowError:
         return _KEEP_ALL  # an edit has made the arguments invalid, so the schedule's earlier backups all stay

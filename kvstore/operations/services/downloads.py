@@ -23,7 +23,7 @@ ERASURE_STALL_SECONDS: Final = 10.0  # used instead of STALL_SECONDS while an er
 CHECK_SECONDS: Final = 1.0
 
 
-async def until_stalled(replica: Replica, eraser: Eraser, parts: AsyncGenerator[T, None]) -> AsyncGenerator[T, None]:
+async def until_stalled(replica: Replica, eraser: Eraser, parts: AsyncGenerator[T]) -> AsyncGenerator[T]:
     """Yield from `parts`. If the client stalls, close `parts`, and raise KvError when the client resumes.
 
     A separate task does the closing, because this generator is suspended while the transport waits for the client.

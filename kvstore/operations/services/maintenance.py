@@ -128,7 +128,7 @@ class MaintenanceService(MaintenanceServicer):
             async for response in responses:
                 yield response
 
-    async def _snapshot(self) -> AsyncGenerator[pb.SnapshotResponse, None]:
+    async def _snapshot(self) -> AsyncGenerator[pb.SnapshotResponse]:
         # etcd sends no header here. An empty one tells our clients that this member could not reach a majority.
         header = None if await try_linearizable(self._replica) else pb.ResponseHeader()
         async with self._snapshot_files.file() as file:

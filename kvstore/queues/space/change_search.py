@@ -42,7 +42,7 @@ class Search:
     found_row: bytes | None = None  # the event row of the change, once it has been found
 
     @staticmethod
-    def of(subscription: Subscription, offset: Place, first_revision: int) -> "Search":
+    def of(subscription: Subscription, offset: Place, first_revision: int) -> Search:
         first_row = max(row_after(offset), schema.event_row(first_revision, 0))
         low, high = range_bounds(subscription.key, subscription.range_end)
         return Search(subscription, offset, first_revision, first_row, low, high)
@@ -51,7 +51,7 @@ class Search:
 class _Event(NamedTuple):
     key: bytes
     row: bytes
-    kind: "Change.Kind.ValueType"
+    kind: Change.Kind.ValueType
     is_reclaimed: bool  # whether the cluster itself deleted the key, to free space
 
 

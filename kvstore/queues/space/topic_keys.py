@@ -96,7 +96,7 @@ class TopicKeys:
         """Delete about `size` bytes, and return the number of keys proposed. Call `measure` first. Raises KvError."""
         return await self._delete_each(self._oldest_keys(size))
 
-    async def _oldest_keys(self, size: int) -> AsyncGenerator[_Key, None]:
+    async def _oldest_keys(self, size: int) -> AsyncGenerator[_Key]:
         bytes_left_by_period = self._bytes_to_delete_by_period(size)
         async for topic_key in self._keys():
             period = topic_key.revision // self._period_revisions
@@ -113,7 +113,7 @@ class TopicKeys:
             bytes_left -= shares[period]
         return shares
 
-    async def _delete_each(self, keys: AsyncGenerator[_Key, None]) -> int:
+    async def _delete_each(self, keys: AsyncGenerator[_Key]) -> int:
         """Delete the keys in batches, and return how many were proposed."""
         batch: list[_Key] = []
         count = batch_bytes = 0
@@ -129,7 +129,7 @@ class TopicKeys:
             await self._delete(batch)
         return count
 
-    async def _keys(self) -> AsyncGenerator[_Key, None]:
+    async def _keys(self) -> AsyncGenerator[_Key]:
         """Find the keys by scanning all current keys under the prefix. Those that must stay are skipped."""
         store = self._replica.store
         budget = store.background_budget()
@@ -150,7 +150,7 @@ class TopicKeys:
                 elif topic and kv.mod_revision <= self._revision:
                     yield _Key(kv.key, kv.mod_revision, size)
 
-    async def _keys_from_events(self, min_revision: int) -> AsyncGenerator[_Key, None]:
+    async def _keys_from_events(self, min_revision: int) -> AsyncGenerator[_Key]:
         """Find the keys through their events from revision `min_revision` on. Pruning keeps each key's newest event."""
         store = self._replica.store
         budget = store.background_budget()

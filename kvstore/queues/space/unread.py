@@ -36,7 +36,7 @@ class StoredMessage(NamedTuple):
     event: bytes
 
 
-async def queued(store: MvccStore, name: str, budget: Budget) -> AsyncGenerator[Delivery, None]:
+async def queued(store: MvccStore, name: str, budget: Budget) -> AsyncGenerator[Delivery]:
     """Yield the unfinished messages in a subscription's queue, in no particular order."""
     async for _, value in _task_rows(store, DELIVERIES, name, budget):
         delivery = Delivery.FromString(value)
@@ -75,7 +75,7 @@ def removable_messages(messages: list[QueuedMessage], retention_floor: int) -> l
 
 async def dead_letters_in_history(
     store: MvccStore, name: str, revisions: range, budget: Budget
-) -> AsyncGenerator[StoredMessage, None]:
+) -> AsyncGenerator[StoredMessage]:
     """Yield the subscription's dead letters of these revisions whose messages only the history has."""
     rows = TaskRows(store)
     async for id_, _ in _task_rows(store, UNSUCCESSFUL, name, budget):
@@ -87,7 +87,7 @@ async def dead_letters_in_history(
 
 async def delayed_in_history(
     store: MvccStore, name: str, revisions: range, budget: Budget
-) -> AsyncGenerator[StoredMessage, None]:
+) -> AsyncGenerator[StoredMessage]:
     """Yield the subscription's messages of these revisions that wait for a retry, and that only the history has."""
     async for delivery in queued(store, name, budget):
         is_delayed = delivery.due_time != NO_DELAY and not (is_running(delivery) or delivery.is_behind)
@@ -115,9 +115,7 @@ def _is_dead_letter(rows: TaskRows, id_: str, queue: str) -> bool:
     return queue_of(rows, id_) == queue
 
 
-async def _task_rows(
-    store: MvccStore, kind: bytes, name: str, budget: Budget
-) -> AsyncGenerator[tuple[str, bytes], None]:
+async def _task_rows(store: MvccStore, kind: bytes, name: str, budget: Budget) -> AsyncGenerator[tuple[str, bytes]]:
     """Yield the task id and the value of the rows that may belong to a subscription's messages."""
     for prefix in message_prefixes(name):
         low = schema.TASK + kind + prefix.encode()

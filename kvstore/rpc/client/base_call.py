@@ -40,7 +40,7 @@ class BaseCall(Generic[S]):
     def done(self) -> bool:
         return self._stream.code is not None
 
-    async def initial_metadata(self) -> "grpc.aio.Metadata":
+    async def initial_metadata(self) -> grpc.aio.Metadata:
         from kvstore.rpc.client.grpc_types import metadata_of
 
         stream = self._stream
@@ -48,13 +48,13 @@ class BaseCall(Generic[S]):
             await stream.header_waiter()
         return metadata_of(stream.response_headers)
 
-    async def trailing_metadata(self) -> "grpc.aio.Metadata":
+    async def trailing_metadata(self) -> grpc.aio.Metadata:
         from kvstore.rpc.client.grpc_types import metadata_of
 
         stream = await self._wait_for_status()
         return metadata_of(stream.trailers)
 
-    async def code(self) -> "grpc.StatusCode":
+    async def code(self) -> grpc.StatusCode:
         from kvstore.rpc.client.grpc_types import STATUS
 
         stream = await self._wait_for_status()

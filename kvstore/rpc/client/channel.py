@@ -205,13 +205,13 @@ class Channel:
             await self._connector.changed()
         return self.state
 
-    def get_state(self, try_to_connect: bool = False) -> "grpc.ChannelConnectivity":
+    def get_state(self, try_to_connect: bool = False) -> grpc.ChannelConnectivity:
         state = self._connector.state
         if try_to_connect:
             self._connector.connect()
         return state.as_grpc
 
-    async def wait_for_state_change(self, last_observed_state: "grpc.ChannelConnectivity") -> None:
+    async def wait_for_state_change(self, last_observed_state: grpc.ChannelConnectivity) -> None:
         """Wait until the state differs from `last_observed_state`."""
         while self.state.as_grpc is last_observed_state:
             await self._wait_for_change()

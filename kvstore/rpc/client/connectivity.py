@@ -39,7 +39,7 @@ class State(Enum):
     SHUTDOWN = auto()
 
     @cached_property
-    def as_grpc(self) -> "grpc.ChannelConnectivity":
+    def as_grpc(self) -> grpc.ChannelConnectivity:
         import grpc
 
         return grpc.ChannelConnectivity[self.name]

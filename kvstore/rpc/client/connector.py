@@ -251,7 +251,7 @@ class Connector:
             session = await self._dialer.dial(TIMEOUT_FACTOR_MAX * self._options.connect_timeout_ms / 1000)
             _check_accepts_calls(session)
             self._sessions[session] = None
-        except (OSError, ValueError):
+        except OSError, ValueError:
             self._no_extra_before = self._loop.time() + EXTRA_RETRY_SECONDS
         finally:
             self._extra_task = None

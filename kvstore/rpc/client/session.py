@@ -65,8 +65,8 @@ class ClientSession(ClientSending[Stream]):
         flusher: Flusher,
         options: ChannelOptions,
         keepalive_seconds: float,
-        on_retired: Callable[["ClientSession"], None],
-        on_unresponsive: Callable[["ClientSession"], None],
+        on_retired: Callable[[ClientSession], None],
+        on_unresponsive: Callable[[ClientSession], None],
     ) -> None:
         """Create the session of a new connection.
 

@@ -58,8 +58,8 @@ class Method:
     receive_bytes_max: int  # the size limit of one response message
     loop: asyncio.AbstractEventLoop
     deadlines: Deadlines
-    start_call: Callable[["Stream"], None]  # assigns a stream to a connection, or queues it until there is one
-    waiting: dict["Stream", None]  # an ordered set of the channel's streams that are waiting for a connection
+    start_call: Callable[[Stream], None]  # assigns a stream to a connection, or queues it until there is one
+    waiting: dict[Stream, None]  # an ordered set of the channel's streams that are waiting for a connection
 
 
 class Stream(ABC):
@@ -151,7 +151,7 @@ class Stream(ABC):
             self.deadline_bucket = method.deadlines.add(self, self.deadline)
         method.start_call(self)
 
-    def waiter(self) -> "asyncio.Future[None]":
+    def waiter(self) -> asyncio.Future[None]:
         """Return a future for the next event: connected, message received, writable, or finished."""
         future = self.method.loop.create_future()
         if self.waiters is None:
@@ -160,7 +160,7 @@ class Stream(ABC):
             self.waiters.append(future)
         return future
 
-    def header_waiter(self) -> "asyncio.Future[None]":
+    def header_waiter(self) -> asyncio.Future[None]:
         """Return a future that resolves when the response headers arrive or the call finishes."""
         future = self.method.loop.create_future()
         if self.header_waiters is None:
@@ -361,7 +361,7 @@ class Stream(ABC):
             sender_task.cancel()
 
 
-def _resolve_all(waiters: "list[asyncio.Future[None]]") -> None:
+def _resolve_all(waiters: list[asyncio.Future[None]]) -> None:
     for waiter in waiters:
         if not waiter.done():
             waiter.set_result(None)

@@ -105,7 +105,7 @@ class Listener:
         for _ in range(TLS_ACCEPTS_MAX if self._tls_options else ACCEPTS_MAX):
             try:
                 connection, peer = self.socket.accept()
-            except (BlockingIOError, ConnectionError):
+            except BlockingIOError, ConnectionError:
                 return
             except OSError as error:
                 self._loop.remove_reader(self.socket.fileno())

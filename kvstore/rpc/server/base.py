@@ -101,7 +101,7 @@ class Call(Rpc, Protocol):
     @abstractmethod
     def fail(self, error: KvError) -> None: ...
 
-    def holding(self, place: Place) -> "Call":
+    def holding(self, place: Place) -> Call:
         """Return this call, or a wrapper of it, that leaves the place when its service responds.
 
         A cancellation does not stop the work, so it frees no place. A service must respond to a cancelled call too.

@@ -54,7 +54,7 @@ class MethodCounts:
             codes[Code.OK] = max(0, self.started - codes.total() - self._count_in_progress())
         return codes
 
-    def add(self, counts: "MethodCounts") -> None:
+    def add(self, counts: MethodCounts) -> None:
         """Add `counts` to this total."""
         codes = counts.codes_with_successes()
         received = counts.received_messages

@@ -15,8 +15,8 @@ from kvstore.rpc.server.rules import Diversion
 
 
 async def until_diverted(
-    responses: AsyncGenerator[Any, None], diversion: Diversion, method: str, caller: Sender
-) -> AsyncGenerator[Any, None]:
+    responses: AsyncGenerator[Any], diversion: Diversion, method: str, caller: Sender
+) -> AsyncGenerator[Any]:
     """Yield the responses until the diversion interrupts the wait for one of them. Then raise its error."""
     async with aclosing(responses):
         while True:

@@ -102,9 +102,9 @@ class GeneratedMethod:
                         self._counts.sent_messages += 1
                         yield outcome.sampled(self._serialize(response))
 
-    def _responses(self, request: Any, context: Any) -> AsyncGenerator[Any, None]:
+    def _responses(self, request: Any, context: Any) -> AsyncGenerator[Any]:
         """Call the servicer. The streams of some methods are ended early if this member becomes unfit to serve them."""
-        responses: AsyncGenerator[Any, None] = self._servicer_method(request, context)
+        responses: AsyncGenerator[Any] = self._servicer_method(request, context)
         diversion = self._gate.rules.diversion
         if diversion is not None and diversion.ends(self._path):
             return until_diverted(responses, diversion, self._path, ContextCaller(context))

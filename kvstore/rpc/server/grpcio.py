@@ -76,7 +76,7 @@ class FastPathMethods(GenericHandler):
     def __init__(self) -> None:
         self.handlers: dict[str, MethodHandler] = {}
 
-    def service(self, details: grpc.HandlerCallDetails) -> "MethodHandler | None":
+    def service(self, details: grpc.HandlerCallDetails) -> MethodHandler | None:
         return self.handlers.get(details.method)
 
 

@@ -36,7 +36,7 @@ class UnreadResponses:
         self._budget = budget
         self._by_peer: Counter[str] = Counter()
 
-    def try_reserve(self, response: bytes, peer: str, task: "asyncio.Task[Any]") -> bool:
+    def try_reserve(self, response: bytes, peer: str, task: asyncio.Task[Any]) -> bool:
         """Count the response until the call's task finishes. Return False if it does not fit into the budget."""
         size = 2 * len(response)  # grpc-core makes a copy
         if not self._budget.admits(size, self._by_peer[peer]):

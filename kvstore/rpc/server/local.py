@@ -34,7 +34,7 @@ class _Method:
     async def call(self, request: bytes, origin: Origin) -> bytes:
         raise AssertionError("a streaming method was called as a unary method")
 
-    def stream(self, requests: AsyncIterator[bytes], origin: Origin) -> AsyncGenerator[bytes, None]:
+    def stream(self, requests: AsyncIterator[bytes], origin: Origin) -> AsyncGenerator[bytes]:
         raise AssertionError("a unary method was called as a stream")
 
 
@@ -78,7 +78,7 @@ class LocalStreamMethod(_Method):
         self._gate = gate
         self._counts = counts
 
-    def stream(self, requests: AsyncIterator[bytes], origin: Origin) -> AsyncGenerator[bytes, None]:
+    def stream(self, requests: AsyncIterator[bytes], origin: Origin) -> AsyncGenerator[bytes]:
         return self.open(origin).run(requests)
 
     def open(self, origin: Origin) -> LocalStream:
@@ -105,7 +105,7 @@ class LocalGeneratedMethod(_Method):
         response: bytes = await handler.unary_unary(request, LocalContext(origin))
         return response
 
-    async def stream(self, requests: AsyncIterator[bytes], origin: Origin) -> AsyncGenerator[bytes, None]:
+    async def stream(self, requests: AsyncIterator[bytes], origin: Origin) -> AsyncGenerator[bytes]:
         context = LocalContext(origin)
         if self._handler.unary_stream is not None:
             responses = self._handler.unary_stream(await anext(requests, b""), context)
@@ -159,7 +159,7 @@ class LocalMethods:
         except TimeoutError:
             raise DEADLINE_EXCEEDED.fresh() from None
 
-    async def stream(self, path: str, requests: AsyncIterator[bytes], origin: Origin) -> AsyncGenerator[bytes, None]:
+    async def stream(self, path: str, requests: AsyncIterator[bytes], origin: Origin) -> AsyncGenerator[bytes]:
         """Call a streaming method. To stop early, close the generator (contextlib.aclosing). Raises KvError."""
         async with aclosing(self._method(path).stream(requests, origin)) as responses:
             deadline = Deadline(origin)

@@ -68,7 +68,7 @@ class LocalStream(RpcFromOrigin, Stream):
             self._gate.note_failure(self, b"", error)
             self._changed.set()
 
-    async def run(self, requests: AsyncIterator[bytes]) -> AsyncGenerator[bytes, None]:
+    async def run(self, requests: AsyncIterator[bytes]) -> AsyncGenerator[bytes]:
         """Pass the requests to the handler, and yield its responses. Raises the error that closes the stream.
 
         A response counts towards `queued_bytes` until the caller asks for the next one.

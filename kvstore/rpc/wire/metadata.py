@@ -54,7 +54,7 @@ def _encode_name(name: str) -> tuple[bytes, bool]:
     return name.encode(), name.endswith("-bin")
 
 
-def encode(metadata: "Iterable[tuple[str, Value]] | Mapping[str, Value] | None") -> list[tuple[bytes, bytes]]:
+def encode(metadata: Iterable[tuple[str, Value]] | Mapping[str, Value] | None) -> list[tuple[bytes, bytes]]:
     """Encode metadata as headers. Raises ValueError for an invalid name or value."""
     if not metadata:
         return []

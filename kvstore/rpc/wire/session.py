@@ -35,7 +35,7 @@ class Flusher:
         self.received_bytes = 0  # the total of all sessions
         self.sent_bytes = 0
 
-    def schedule_flush(self, session: "Http2Session") -> None:
+    def schedule_flush(self, session: Http2Session) -> None:
         if not session.is_flush_scheduled:
             session.is_flush_scheduled = True
             self._pending_sessions.append(session)

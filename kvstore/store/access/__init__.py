@@ -133,7 +133,7 @@ class Auth:
                 callback()
 
 
-def _oidc_issuers(replica: Replica, settings: AuthSettings) -> "Issuers | None":
+def _oidc_issuers(replica: Replica, settings: AuthSettings) -> Issuers | None:
     if settings.oidc is None:
         return None
     from kvstore.store.access import issuer  # imported late, since it loads the cryptography package

@@ -50,7 +50,7 @@ class Callers:
         replica: Replica,
         simple_tokens: SimpleTokens,
         jwt_keys: JwtKeys | None,
-        issuers: "Issuers | None",
+        issuers: Issuers | None,
         settings: AuthSettings,
     ) -> None:
         self._replica = replica
@@ -159,7 +159,7 @@ class Callers:
 
     # OIDC tokens
 
-    def _verify_oidc_token(self, token: str) -> "Verified | None":
+    def _verify_oidc_token(self, token: str) -> Verified | None:
         if self._issuers is None:
             return None
         return self._issuers.of(token).verified(token, self._replica.agreed_time() / _NS_PER_SECOND)

@@ -18,7 +18,7 @@ log = structlog.get_logger(__name__)
 POLL_SECONDS: Final = 1.0
 
 
-def jwt_tokens(options: JwtOptions | None) -> "JwtTokens | None":
+def jwt_tokens(options: JwtOptions | None) -> JwtTokens | None:
     """Return the JWT issuer, or None for simple tokens. Raises ValueError or OSError if the keys cannot be used."""
     if options is None:
         return None

@@ -31,7 +31,7 @@ class Client(NamedTuple):
     connection: str  # the connection's address if there is no user, and otherwise ""
 
     @staticmethod
-    def of(user: str, sender: Sender) -> "Client":
+    def of(user: str, sender: Sender) -> Client:
         return Client(user, connection="" if user else sender.peer)
 
 

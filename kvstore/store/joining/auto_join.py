@@ -188,7 +188,7 @@ async def look(urls: tuple[str, ...], channel_factory: ChannelFactory) -> dict[s
     async def view_at(url: str) -> MemberView | None:
         try:
             return MemberView.FromString(await ask_members(url, POLL_SECONDS, channel_factory))
-        except (KvError, DecodeError):
+        except KvError, DecodeError:
             return None
 
     views = await asyncio.gather(*[view_at(url) for url in urls])

@@ -250,7 +250,7 @@ class GrpcLeaderCalls(LeaderCalls):
             return None
         try:
             version, cluster_id, sender, receiver, instance = [int(metadata[key], 16) for key in METADATA_KEYS]
-        except (KeyError, ValueError):
+        except KeyError, ValueError:
             return "the request does not identify the member that sent it"
         if version != FORMAT:
             return f"this member speaks format {FORMAT} of {SERVICE}, not {version}"

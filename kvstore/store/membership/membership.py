@@ -73,7 +73,7 @@ class Membership:
         try:
             async with asyncio.timeout(LOCAL_APPLY_SECONDS):
                 await self._replica.node.wait_applied(response.index)
-        except (TimeoutError, Stopped):
+        except TimeoutError, Stopped:
             log.debug("membership change is not applied locally yet", index=response.index)
         return response
 

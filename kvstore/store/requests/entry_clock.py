@@ -28,7 +28,7 @@ class Bounds(NamedTuple):
     latest: int
 
     @classmethod
-    def of(cls, clocks: list[int], voters: int) -> "Bounds | None":
+    def of(cls, clocks: list[int], voters: int) -> Bounds | None:
         """Return the bounds that these clocks of voters confirm, or None if they are not a majority."""
         quorum = voters // 2 + 1
         if len(clocks) < quorum:

@@ -204,7 +204,7 @@ def _accepts_stale_data(method: str, request: bytes) -> bool:
         # The path "/etcdserverpb.KV/Range" becomes the name "etcdserverpb.KV.Range".
         descriptor = POOL.FindMethodByName(method[1:].replace("/", "."))
         message = message_factory.GetMessageClass(descriptor.input_type).FromString(request)
-    except (KeyError, DecodeError):
+    except KeyError, DecodeError:
         return False
     if isinstance(message, TxnRequest):
         return is_serializable(message)

@@ -173,7 +173,7 @@ class Queue:
             self._waiters.tidy(self._withdraw_once_written(writing))
             raise
 
-    async def _withdraw_once_written(self, writing: "asyncio.Future[TxnResponse]") -> None:
+    async def _withdraw_once_written(self, writing: asyncio.Future[TxnResponse]) -> None:
         response = await writing
         if not response.succeeded:
             return
@@ -236,7 +236,7 @@ class Queue:
             async for _ in responses:
                 return  # puts are filtered out, so any event is the deletion
 
-    async def observe(self) -> AsyncGenerator[Value, None]:
+    async def observe(self) -> AsyncGenerator[Value]:
         """Yield each value of the current leader's key, then of the next leader's. Compacted values are skipped."""
         while True:
             header, kv = await self._wait_for_leader()
@@ -254,7 +254,7 @@ class Queue:
             if value is not None:
                 return value
 
-    async def _values_until_deleted(self, key: bytes, revision: int) -> AsyncGenerator[Value, None]:
+    async def _values_until_deleted(self, key: bytes, revision: int) -> AsyncGenerator[Value]:
         request = WatchCreateRequest(key=key, start_revision=revision)
         async with aclosing(self._inner.watch(request)) as responses:
             async for response in responses:

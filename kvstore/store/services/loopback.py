@@ -85,7 +85,7 @@ class InnerClient:
         except KvError as error:
             raise unknown(error) from None
 
-    async def watch(self, request: WatchCreateRequest) -> AsyncGenerator[WatchResponse, None]:
+    async def watch(self, request: WatchCreateRequest) -> AsyncGenerator[WatchResponse]:
         """Yield the responses with events until a compaction cancels the watch. Close the generator after use."""
         create = WatchRequest(create_request=request).SerializeToString()
         try:

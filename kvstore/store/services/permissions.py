@@ -46,7 +46,7 @@ def while_allowed(rule: Callable[[AuthTable, Identity, Any], KvError | None]) ->
 
     def decorate(method: Any) -> Any:
         @wraps(method)
-        async def checked(servicer: Any, request: Any, context: Any) -> AsyncGenerator[Any, None]:
+        async def checked(servicer: Any, request: Any, context: Any) -> AsyncGenerator[Any]:
             auth: Auth = servicer._auth
             login = Login(auth, ContextCaller(context))
             async with aclosing(method(servicer, request, context)) as responses:

@@ -60,13 +60,13 @@ class WatchService:
     def open_watches(self) -> list[OpenWatch]:
         return [(one.user, one.stream, watcher) for one in self._handlers for watcher in one.watchers.values()]
 
-    def _open(self, on_denied: OnDenied, stream: Stream) -> "WatchHandler":
+    def _open(self, on_denied: OnDenied, stream: Stream) -> WatchHandler:
         watches = self._hub.open_stream(stream)
         handler = WatchHandler(stream, watches, self._closed, on_denied, self._auth, self._user_quotas)
         self._handlers[handler] = None
         return handler
 
-    def _closed(self, handler: "WatchHandler") -> None:
+    def _closed(self, handler: WatchHandler) -> None:
         self._handlers.pop(handler, None)
 
     def _recheck_permissions(self) -> None:
@@ -104,7 +104,7 @@ class WatchHandler:
         self,
         stream: Stream,
         watches: WatchStream,
-        on_closed: "Callable[[WatchHandler], None]",
+        on_closed: Callable[[WatchHandler], None],
         on_denied: OnDenied,
         auth: Auth,
         user_quotas: UserQuotas,

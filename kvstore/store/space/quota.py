@@ -192,7 +192,7 @@ class Quota:
     def _read_notes(self) -> set[int]:
         try:
             return {int(member, 16) for member in self._notes_path.read_text(encoding="utf-8").split()}
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return set()
 
     def _set_notes(self, members: set[int]) -> None:

@@ -93,7 +93,7 @@ class FunctionCall:
         """Encode the function's result. If that fails, set `is_result_invalid` and raise."""
         try:
             return self.function.encode_result(result)
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             self.is_result_invalid = True
             raise
 

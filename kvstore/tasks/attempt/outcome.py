@@ -50,7 +50,7 @@ class Failure:
     exception: BaseException | None = field(default=None, compare=False)
 
     @staticmethod
-    def of(error: BaseException) -> "Failure":
+    def of(error: BaseException) -> Failure:
         """Build the failure for an exception, even for one that cannot be formatted."""
         errors = leaves(error)
         retries = [leaf for leaf in errors if isinstance(leaf, Retry)]
@@ -67,7 +67,7 @@ class Failure:
         )
 
     @staticmethod
-    def refusal(reason: str) -> "Failure":
+    def refusal(reason: str) -> Failure:
         """Build the outcome that leaves a task to the other workers. If they have left, it is assigned again."""
         return Failure(shorten(reason, ERROR_LENGTH_MAX), is_unfit=True, is_released=True, delay=0.0)
 

@@ -54,7 +54,7 @@ class Child:
         self._output = ChildOutput()
         self._guard = self._start_guard(child_socket)
 
-    def _start_guard(self, child_socket: socket.socket) -> "subprocess.Popen[bytes]":
+    def _start_guard(self, child_socket: socket.socket) -> subprocess.Popen[bytes]:
         arguments = [str(os.getpid()), str(child_socket.fileno()), *map(str, sys.path)]
         # This closes only the worker's copies of the child's ends. Threads keep reading the output until it ends.
         with child_socket, closing(self._output):
@@ -77,7 +77,7 @@ class Child:
                 return response if isinstance(response, Failure) else None
         except TimeoutError:
             return Failure(f"the task's child process did not load the app within {LOAD_SECONDS:g} s", kind="crashed")
-        except (EOFError, ConnectionError):
+        except EOFError, ConnectionError:
             return await self._crash_failure()
 
     async def run(
@@ -94,7 +94,7 @@ class Child:
             if stopping is not None:
                 notifying = asyncio.create_task(self._notify_of_stop(stopping))
             finished = await self._receive_until_finished(call, on_outage)
-        except (EOFError, ConnectionError):
+        except EOFError, ConnectionError:
             return await self._crash_failure()
         finally:
             if notifying is not None:

@@ -30,7 +30,7 @@ class LoadRequest:
     qualified_name: str | None  # such as "Reports.send"; None if the function has no name in its module
 
     @staticmethod
-    def of(function: TaskFunction[..., Any]) -> "LoadRequest":
+    def of(function: TaskFunction[..., Any]) -> LoadRequest:
         inner = function.function
         module = inner.__module__
         qualified_name: str | None = getattr(inner, "__qualname__", function.name)

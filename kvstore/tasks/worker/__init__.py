@@ -137,7 +137,7 @@ class Worker:
         executor = Executor(app, self._jobs, self._runner, Reporter(task_log), self._metrics)
         self._dispatcher = Dispatcher(app, self._jobs, executor, self._heartbeats, self._stopping)
 
-    def _new_metrics(self, address: str) -> "Metrics":
+    def _new_metrics(self, address: str) -> Metrics:
         from kvstore.tasks.worker.metrics import Metrics  # most workers do not need its HTTP server
 
         def liveness_problem() -> str:
@@ -193,7 +193,7 @@ class Worker:
                 await self._sync_schedules()
             async with Session(self._app.client, self._ttl, outlasts_outages=True) as session:
                 await self._serve(session)
-        except (SessionExpired, NotFound):
+        except SessionExpired, NotFound:
             log.warning("worker lease expired; its tasks were reassigned")
         except (*OUTAGE_ERRORS, Overloaded) as error:
             self._outage_log.note(error)

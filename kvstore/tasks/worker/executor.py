@@ -36,7 +36,7 @@ class Executor:
     """Handles the jobs of a worker. Each call of `handle` has an asyncio task of its own."""
 
     def __init__(
-        self, app: App, jobs: dict[int, Job], runner: Runner, reporter: Reporter, metrics: "Metrics | None"
+        self, app: App, jobs: dict[int, Job], runner: Runner, reporter: Reporter, metrics: Metrics | None
     ) -> None:
         self._app = app
         self._jobs = jobs  # by fencing token

@@ -78,8 +78,8 @@ class Job:
 
     # Stopping early
     stop_outcome: Failure | None = None  # the argument of the first call of `stop`
-    asyncio_task: "asyncio.Task[None] | None" = None  # what `stop` cancels; None while reporting
-    key_release: "asyncio.Future[None] | None" = None  # its result ends the wait for a function that is still running
+    asyncio_task: asyncio.Task[None] | None = None  # what `stop` cancels; None while reporting
+    key_release: asyncio.Future[None] | None = None  # its result ends the wait for a function that is still running
 
     # Reporting the outcome
     linger: ReportLinger | None = None  # None if the report must not wait for others

@@ -58,7 +58,7 @@ def _call_hooks(hooks: Sequence[Hook], outcome: AttemptOutcome) -> None:
     for hook in hooks:
         try:
             hook(outcome)
-        except (Exception, SystemExit):
+        except Exception, SystemExit:
             log.exception("outcome hook failed", task=outcome.id, name=outcome.name)
 
 

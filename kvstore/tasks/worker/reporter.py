@@ -148,7 +148,7 @@ class Reporter:
         while True:
             try:
                 return await session.retry(call)
-            except (PreconditionFailed, SessionExpired):
+            except PreconditionFailed, SessionExpired:
                 raise
             except transient as error:
                 if isinstance(error, RateLimited | NoSpace):

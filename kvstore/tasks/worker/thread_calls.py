@@ -50,7 +50,7 @@ class ThreadCalls:
             self._abandon(attempt, thread_call, interrupt_at=job.deadline + cancel_seconds)
             raise
 
-    def _abandon(self, attempt: Attempt, thread_call: "_ThreadCall", interrupt_at: float) -> None:
+    def _abandon(self, attempt: Attempt, thread_call: _ThreadCall, interrupt_at: float) -> None:
         attempt.is_cancelled = True
         if attempt not in self.running:
             return

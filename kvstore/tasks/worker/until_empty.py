@@ -51,7 +51,7 @@ class EmptyQueueWatcher:
         """Update `_leftover_counts`, and return whether work is left. An outage counts as work."""
         try:
             queues = await self._app.client.tasks.queues(*self._queues)
-        except (Unavailable, Overloaded):
+        except Unavailable, Overloaded:
             return True
 
         self._leftover_counts = {queue.name: queue.dead + queue.waiting + queue.delayed for queue in queues}

@@ -112,10 +112,10 @@ def _without_order_of_sets(value: Any, data: Any) -> Any:
     if not isinstance(value, Collection) or not isinstance(data, list | dict) or len(value) != len(data):
         return data
     if isinstance(value, dict) and isinstance(data, dict):
-        return dict(zip(data, map(_without_order_of_sets, value.values(), data.values()), strict=True))
+        return dict(zip(data, map(_without_order_of_sets, value.values(), data.values(), strict=False), strict=True))
     if isinstance(data, dict):
         return data
-    items = list(map(_without_order_of_sets, value, data))
+    items = list(map(_without_order_of_sets, value, data, strict=False))
     return sorted(items, key=json.dumps) if isinstance(value, set | frozenset) else items
 
 

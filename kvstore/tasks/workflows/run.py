@@ -54,7 +54,7 @@ def in_workflow() -> bool:
     return active.get() is not None
 
 
-def current_run() -> "Run":
+def current_run() -> Run:
     run: Run | None = active.get()
     if run is None:
         raise LookupError("this works only in a function with @app.workflow, and not in its steps or in other threads")
@@ -80,7 +80,7 @@ class Run:
         journal: Journal,
         function: Any,
         body: Callable[[], Coroutine[Any, Any, Any]],
-        begin_timer: Callable[["Run", float, bool], Coroutine[Any, Any, None]],
+        begin_timer: Callable[[Run, float, bool], Coroutine[Any, Any, None]],
     ) -> None:
         self.journal = journal
         self.function = function  # the WorkflowFunction
@@ -183,7 +183,7 @@ class Run:
         self.replay.begin(operation)  # finds the key of its entries by that hash, or allocates a new key
         return operation
 
-    def make_entry(self, operation: Operation, kind: "JournalEntry.Kind.ValueType", **fields: Any) -> JournalEntry:
+    def make_entry(self, operation: Operation, kind: JournalEntry.Kind.ValueType, **fields: Any) -> JournalEntry:
         """Make an entry of an operation, and stamp it with the run's state."""
         entry = JournalEntry(kind=kind, key=operation.key, name=operation.name, **fields)
         entry.branch = operation.branch.id
@@ -238,7 +238,7 @@ class Run:
     async def record(
         self,
         operation: Operation,
-        kind: "JournalEntry.Kind.ValueType",
+        kind: JournalEntry.Kind.ValueType,
         make_fields: Callable[[], dict[str, Any]] = dict,
         **request_options: Any,
     ) -> JournalEntry:

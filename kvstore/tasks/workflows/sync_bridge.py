@@ -31,7 +31,7 @@ F = TypeVar("F", bound=Callable[..., Any])
 _Operation: TypeAlias = Callable[[], Awaitable[Any]]
 
 # This is set only in the thread of a workflow.
-_current_bridge: ContextVar["_Bridge | None"] = ContextVar("kvstore workflow thread", default=None)
+_current_bridge: ContextVar[_Bridge | None] = ContextVar("kvstore workflow thread", default=None)
 
 
 class _Request(NamedTuple):

@@ -80,7 +80,7 @@ async def call_in_thread(function: Callable[[], R], must_wait: _MustWait, grace:
     return cast(R, result.value_or_raise())
 
 
-async def _await_interrupted(ended: "asyncio.Future[Result]", must_wait: _MustWait, seconds: float) -> None:
+async def _await_interrupted(ended: asyncio.Future[Result], must_wait: _MustWait, seconds: float) -> None:
     loop = asyncio.get_running_loop()
     deadline = loop.time() + seconds
     while must_wait(ended) and not ended.done():

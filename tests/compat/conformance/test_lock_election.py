@@ -46,7 +46,7 @@ class Side:
         self.lock: Any = LockStub(self._channel)
         self.election: Any = ElectionStub(self._channel)
 
-    async def __aenter__(self) -> "Side":
+    async def __aenter__(self) -> Side:
         return self
 
     async def __aexit__(self, *_: object) -> None:
@@ -104,7 +104,7 @@ class Side:
         await until(is_so, f"{key!r} to {'exist' if there else 'be deleted'}", TIMEOUT_SECONDS)
 
 
-def later(call: Any) -> "asyncio.Future[Any]":
+def later(call: Any) -> asyncio.Future[Any]:
     return asyncio.ensure_future(call)
 
 

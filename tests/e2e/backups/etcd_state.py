@@ -40,7 +40,7 @@ class Etcd:
             *("--log-level=error", "--snapshot-count=1000000", "--bcrypt-cost=4"),
         ]
 
-    def __enter__(self) -> "Etcd":
+    def __enter__(self) -> Etcd:
         self._member.start()
         try:
             wait_for(self._is_healthy, lambda: f"a healthy etcd:\n{self._member.log()}", 60)

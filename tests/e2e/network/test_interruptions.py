@@ -341,7 +341,7 @@ def working(name, *methods, is_workflow=False):
 
 OF_CLIENTS = [
     *(get, get_range, put, delete, transaction, increment, publish, grant, watch, follow),
-    *map(reading, ("RangeStream", "Read", "StateAt", "Diff"), (get_stream, history, state_at, diff)),
+    *map(reading, ("RangeStream", "Read", "StateAt", "Diff"), (get_stream, history, state_at, diff), strict=False),
     *(session, busy_session, take_lock, wait_for_lock, release_lock, campaign),
     consuming("consume", "Work", is_ordered=False),
     consuming("acknowledge_message", "Complete", "CompleteMany", is_ordered=False),

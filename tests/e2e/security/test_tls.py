@@ -336,7 +336,7 @@ def accepts(port: int, certificates: Certificates, pair: Pair) -> bool:
         ):
             secure.sendall(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\4\0\0\0\0\0")
             return secure.recv(9) != b""  # the server's own SETTINGS
-    except (ssl.SSLError, ConnectionError):
+    except ssl.SSLError, ConnectionError:
         return False
 
 

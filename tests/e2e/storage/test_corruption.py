@@ -76,9 +76,9 @@ class Busy:
     def wait_more(self) -> None:
         """Wait until the writer and the reader have each made three more requests."""
         wanted = [rounds + 3 for rounds in self._rounds]
-        wait_for(lambda: all(map(int.__ge__, self._rounds, wanted)), "the writer and the reader go on")
+        wait_for(lambda: all(map(int.__ge__, self._rounds, wanted, strict=False)), "the writer and the reader go on")
 
-    def __enter__(self) -> "Busy":
+    def __enter__(self) -> Busy:
         for thread in self._threads:
             thread.start()
         self.wait_more()

@@ -29,7 +29,7 @@ class Readers:
         self.running = [self._start(number) for number in range(READERS)]
         self.killed = 0
 
-    def _start(self, number: int) -> "subprocess.Popen[bytes]":
+    def _start(self, number: int) -> subprocess.Popen[bytes]:
         """Start a consumer. The endpoint list is rotated so that each consumer prefers a different member."""
         first = number % len(self._urls)
         command = [

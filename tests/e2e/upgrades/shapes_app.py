@@ -127,7 +127,7 @@ async def compensating() -> None:
     try:
         await wf.step(work, "before")
         await wf.wait_for("never")
-    except (Exception, asyncio.CancelledError):
+    except Exception, asyncio.CancelledError:
         await rounds("equal_steps")
 
 
@@ -144,7 +144,7 @@ async def order() -> None:
         await wf.step(work, "charge")
         await wf.wait_for("never")
         await shipping
-    except (Exception, asyncio.CancelledError):
+    except Exception, asyncio.CancelledError:
         await wf.step(work, "refund")
         await wf.wait_for("next")
         await wf.step(work, "confirm")

@@ -31,7 +31,7 @@ class FakeMember(
         peer_pb2_grpc.add_PeersServicer_to_server(self, self.server)
         self.url = f"127.0.0.1:{self.server.add_insecure_port('127.0.0.1:0')}"
 
-    async def __aenter__(self) -> "FakeMember":
+    async def __aenter__(self) -> FakeMember:
         await self.server.start()
         return self
 

@@ -32,7 +32,7 @@ async def client(tmp_path: Path) -> AsyncIterator[Client]:
         yield client
 
 
-def occupy(calls: CallsInFlight, outcome: "asyncio.Future[None]") -> "asyncio.Future[list]":
+def occupy(calls: CallsInFlight, outcome: asyncio.Future[None]) -> asyncio.Future[list]:
     return asyncio.gather(*[calls.run(lambda _: outcome, HOUR) for _ in range(PLACES)], return_exceptions=True)
 
 

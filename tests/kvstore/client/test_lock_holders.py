@@ -102,7 +102,7 @@ async def test_tasks_take_turns_in_order(client, shared):
     async with nullcontext() if shared == "object" else client.session() as session:
         lock = client.lock("a", session=session)
         locks = [client.lock("a", session=session) if shared == "session" else lock for _ in range(5)]
-        await asyncio.gather(*map(work, range(5), locks))
+        await asyncio.gather(*map(work, range(5), locks, strict=False))
     assert list(tokens) == [0, 1, 2, 3, 4]
     assert list(tokens.values()) == sorted(set(tokens.values()))
     await assert_nothing_is_left(client)

@@ -41,7 +41,7 @@ class Member(rpc_pb2_grpc.MaintenanceServicer):
         rpc_pb2_grpc.add_MaintenanceServicer_to_server(self, self.server)
         self.url = f"127.0.0.1:{self.server.add_insecure_port('127.0.0.1:0')}"
 
-    async def __aenter__(self) -> "Member":
+    async def __aenter__(self) -> Member:
         await self.server.start()
         return self
 

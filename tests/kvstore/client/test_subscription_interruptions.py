@@ -37,7 +37,7 @@ async def test_polling_with_a_short_timeout_receives_a_change_and_its_retry(clie
 
 
 async def test_a_subscriber_continues_after_an_outage(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
-    async def break_after_one_batch(*arguments: Any) -> AsyncGenerator[Any, None]:
+    async def break_after_one_batch(*arguments: Any) -> AsyncGenerator[Any]:
         monkeypatch.undo()
         async with aclosing(follow_lists(*arguments)) as lists:
             yield (await anext(lists))[:1]

@@ -25,7 +25,7 @@ class ClientPort:
         self._target = target
         self._channel = grpc.insecure_channel(target.member.target, options=[("grpc.use_local_subchannel_pool", 1)])
 
-    def inputs(self) -> "st.SearchStrategy[object]":
+    def inputs(self) -> st.SearchStrategy[object]:
         rpcs = [rpc for name, rpc in RPCS.items() if name not in LEFT_OUT]
         messages = st.sampled_from(rpcs).flatmap(
             lambda rpc: st.tuples(

@@ -24,7 +24,7 @@ class GatewayPort:
     def __init__(self, target: Target) -> None:
         self._target = target
 
-    def inputs(self) -> "st.SearchStrategy[object]":
+    def inputs(self) -> st.SearchStrategy[object]:
         return st.one_of(st.sampled_from(sorted(ROUTES)).flatmap(_requests), _raw())
 
     def send(self, value: object) -> None:
@@ -54,7 +54,7 @@ class GatewayPort:
         """Do nothing, since no connection stays open between inputs."""
 
 
-def _requests(path: str) -> "st.SearchStrategy[object]":
+def _requests(path: str) -> st.SearchStrategy[object]:
     route = ROUTES[path]
     if route.method.rpartition("/")[2] in LEFT_OUT:
         return st.tuples(st.just(path), st.binary(max_size=20))
@@ -77,7 +77,7 @@ def _requests(path: str) -> "st.SearchStrategy[object]":
     return st.tuples(st.just(path), st.one_of(good, good, values, nested, st.binary(max_size=60)))
 
 
-def _raw() -> "st.SearchStrategy[bytes]":
+def _raw() -> st.SearchStrategy[bytes]:
     parts = st.sampled_from(
         [
             *(b"GET ", b"POST ", b"OPTIONS ", b"/v3/kv/range", b"/health?serializable=true", b"/metrics", b"/version"),

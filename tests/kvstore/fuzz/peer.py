@@ -41,7 +41,7 @@ class PeerPort:
             f"127.0.0.1:{self._member.peer_port}", options=[("grpc.use_local_subchannel_pool", 1)]
         )
 
-    def inputs(self) -> "st.SearchStrategy[object]":
+    def inputs(self) -> st.SearchStrategy[object]:
         identity = st.lists(
             st.tuples(
                 st.sampled_from(METADATA_KEYS), st.sampled_from(["", "0", "1", "x", "-1", str(1 << 64), "f" * 16])

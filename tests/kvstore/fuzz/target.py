@@ -80,7 +80,7 @@ def running_target(folder: Path) -> Iterator[Target]:
 
 
 def fuzz(
-    target: Target, inputs: "SearchStrategy[object]", send: Callable[[object], None], first: int, seconds: float
+    target: Target, inputs: SearchStrategy[object], send: Callable[[object], None], first: int, seconds: float
 ) -> int:
     """Fuzz for `seconds`, starting at seed `first`, and return the number of executions.
 
@@ -96,7 +96,7 @@ def fuzz(
     return executions
 
 
-def send_batch(target: Target, inputs: "SearchStrategy[object]", send: Callable[[object], None], number: int) -> int:
+def send_batch(target: Target, inputs: SearchStrategy[object], send: Callable[[object], None], number: int) -> int:
     count = 0
 
     @seed(number)

@@ -17,7 +17,7 @@ def environment(**more: str) -> dict[str, str]:
     return clean | {"COLUMNS": "120", "TERM": "dumb", **more}
 
 
-def run(tool: str, *arguments: str, stdin: bytes = b"", timeout: float = 30, **more: str) -> "Outcome":
+def run(tool: str, *arguments: str, stdin: bytes = b"", timeout: float = 30, **more: str) -> Outcome:
     env = environment(**more)
     if tool == "kvctl" and nursery.can_bear(env):
         return Outcome(nursery.run(tool, [*arguments], env, stdin, timeout))
@@ -30,7 +30,7 @@ def program(tool: str) -> str:
     return shared_kvctl() if tool == "kvctl" else str(BIN / tool)
 
 
-def kvctl(cluster: Cluster, *arguments: str, stdin: bytes = b"", **more: str) -> "Outcome":
+def kvctl(cluster: Cluster, *arguments: str, stdin: bytes = b"", **more: str) -> Outcome:
     return run("kvctl", f"--endpoints={','.join(cluster.endpoints)}", *arguments, stdin=stdin, **more)
 
 

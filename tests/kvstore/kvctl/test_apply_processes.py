@@ -39,7 +39,7 @@ def stored(client: SyncClient, prefix: str) -> dict[str, str]:
 
 
 @contextmanager
-def started(cluster: Cluster, *arguments: str, **streams: Any) -> Iterator["subprocess.Popen[bytes]"]:
+def started(cluster: Cluster, *arguments: str, **streams: Any) -> Iterator[subprocess.Popen[bytes]]:
     command = [program("kvctl"), f"--endpoints={','.join(cluster.endpoints)}", PATIENT, *arguments]
     with subprocess.Popen(command, stdout=subprocess.DEVNULL, env=environment(), **streams) as process:
         try:

@@ -117,7 +117,7 @@ def test_malformed_json_lines_are_rejected() -> None:
             decode_entry(parse_json(line.decode())[0], Reading())
 
 
-def import_process(cluster: Cluster, source: Path, prefix: str, tmp_path: Path) -> "subprocess.Popen[bytes]":
+def import_process(cluster: Cluster, source: Path, prefix: str, tmp_path: Path) -> subprocess.Popen[bytes]:
     return subprocess.Popen(
         [
             program("kvctl"),
@@ -134,7 +134,7 @@ def import_process(cluster: Cluster, source: Path, prefix: str, tmp_path: Path) 
     )
 
 
-def wait_for_lines(file: Path, count: int, process: "subprocess.Popen[bytes]") -> None:
+def wait_for_lines(file: Path, count: int, process: subprocess.Popen[bytes]) -> None:
     deadline = time.monotonic() + 30
     while not file.exists() or len(file.read_bytes().splitlines()) < count:
         assert process.poll() is None

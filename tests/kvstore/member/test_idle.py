@@ -45,7 +45,7 @@ class Serving:
             "initial-cluster": f"default={peer}",
         }
 
-    async def __aenter__(self) -> "Serving":
+    async def __aenter__(self) -> Serving:
         self._process = await asyncio.create_subprocess_exec(
             *(sys.executable, "-c", PROGRAM, json.dumps(self._flags)),
             stdout=asyncio.subprocess.PIPE,

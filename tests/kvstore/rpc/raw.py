@@ -111,7 +111,7 @@ class Socket:
             async with asyncio.timeout(SECONDS):
                 head = await self._reader.readexactly(9)
                 payload = await self._reader.readexactly(int.from_bytes(head[:3], "big"))
-        except (asyncio.IncompleteReadError, ConnectionError):
+        except asyncio.IncompleteReadError, ConnectionError:
             return None
         return Frame(head[3], head[4], int.from_bytes(head[5:], "big"), payload)
 

@@ -23,7 +23,7 @@ def unary_response(connection, stream_id, head, body, end):
 class Peer(asyncio.Protocol):
     """The server's side of one client connection."""
 
-    def __init__(self, server: "ScriptedServer") -> None:
+    def __init__(self, server: ScriptedServer) -> None:
         self.server = server
         self.connection = Connection(Role.SERVER, Configuration(max_send_header_block_length=1 << 20))
         self.connection.initiate_connection(

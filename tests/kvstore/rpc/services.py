@@ -20,7 +20,7 @@ LIMIT = 100_000 + 512 * 1024  # the maximum message size with the server options
 class EchoStream:
     """Echoes each message, except for a few special messages that trigger errors or a flood."""
 
-    def __init__(self, served: "Served", stream: Stream) -> None:
+    def __init__(self, served: Served, stream: Stream) -> None:
         self.stream = stream
         self.got: list[bytes] = []
         self.drained_count = 0

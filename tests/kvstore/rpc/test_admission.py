@@ -185,7 +185,7 @@ async def test_tls_version_and_cipher_restrictions_are_enforced(
     context.set_alpn_protocols(["h2", "http/1.1"])
     try:
         _, writer = await asyncio.open_connection("127.0.0.1", port, ssl=context)
-    except (OSError, ssl.SSLError):
+    except OSError, ssl.SSLError:
         assert not admitted
         return
     assert admitted

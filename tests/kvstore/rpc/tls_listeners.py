@@ -114,7 +114,7 @@ async def ask_http(port: int, own: Certificates, pair: Pair) -> bool:
         reader, writer = await asyncio.open_connection("127.0.0.1", port, ssl=context)
         writer.write(b"GET / HTTP/1.1\r\nhost: a\r\n\r\n")
         line = await reader.readline()
-    except (OSError, ssl.SSLError):
+    except OSError, ssl.SSLError:
         return False
     writer.close()
     return line.startswith(b"HTTP/1.1 200")

@@ -181,7 +181,7 @@ class Live:
             self.members[name].skew_ns = self.skews_ns.get(name, 0)
         return list(self.members.values())
 
-    async def __aenter__(self) -> "Live":
+    async def __aenter__(self) -> Live:
         self.create()
         try:
             await asyncio.gather(*[member.start() for member in self.members.values()])

@@ -36,7 +36,7 @@ class Level(IntEnum):
 @dataclass(frozen=True, slots=True)
 class Cat:
     born: date
-    kittens: "list[Cat]" = field(default_factory=list)
+    kittens: list[Cat] = field(default_factory=list)
 
 
 @dataclass
@@ -78,7 +78,7 @@ class Patch(pydantic.BaseModel):
     age: int = pydantic.Field(0, serialization_alias="years")
     hidden: int = pydantic.Field(0, exclude=True)
     id: UUID = pydantic.Field(default_factory=uuid4)
-    parts: dict[str, list["Patch"]] = {}
+    parts: dict[str, list[Patch]] = {}
 
 
 def echo(hint: Any) -> TaskFunction[..., Any]:

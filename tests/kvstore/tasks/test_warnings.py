@@ -94,7 +94,7 @@ async def test_worker_refuses_an_asynchronous_hook_around_a_plain_function(app):
 
 @dataclass
 class Item:
-    parts: "list[Item]"
+    parts: list[Item]
 
 
 def test_fields_of_a_result_that_a_dataclass_lacks_are_logged(warned):

@@ -77,7 +77,7 @@ def folder(tmp_path: Path, member: Member) -> Path:
 
 def typed(
     program: list[str], text: str, folder: Path, member: Member, quiet: Quiet, *programs: Path
-) -> "subprocess.CompletedProcess[str]":
+) -> subprocess.CompletedProcess[str]:
     """Run `program` with `text` as its input. `programs` are folders to put first on the PATH."""
     result = subprocess.run(
         program,

@@ -87,7 +87,7 @@ class NoChecker:
         return lambda *_arguments: None
 
 
-def node_set(nodes: "tuple[NodeId, ...] | list[NodeId]") -> int:
+def node_set(nodes: tuple[NodeId, ...] | list[NodeId]) -> int:
     return sum([1 << (node_id - 1) for node_id in nodes])
 
 
@@ -264,7 +264,7 @@ class RecordedNode(RawNode):
         """Return the result as a reply from the node to itself. It has no term, since it stays valid in later terms."""
         return self.trace.message(messages.ReadIndexResponse(self.node_id, self.node_id, 0, read.context, read.index))
 
-    def note_output(self, output: "Raft | Ready") -> None:
+    def note_output(self, output: Raft | Ready) -> None:
         """Write the new messages and read results to the trace. Some kinds of message become separate actions."""
         reads = output.reads if isinstance(output, Ready) else output.read_states
         early, late, results = self.known

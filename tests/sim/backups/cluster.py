@@ -49,7 +49,7 @@ class State:
     given_up: set[bytes] = field(default_factory=set)  # writes that an earlier restore dropped on purpose
 
     @classmethod
-    def of(cls, store: MvccStore) -> "State":
+    def of(cls, store: MvccStore) -> State:
         rows = store.engine.scan(b"l", b"m").rows(1 << 20)
         keys = {kv.key: kv.mod_revision for _, row in rows if (kv := KeyValue.FromString(row)).value == kv.key}
         return cls(keys, store.current_revision, Lineage.decode(ClusterTable(store).lineage()).parent)
@@ -94,10 +94,10 @@ class Cluster:
         """Return whether a restore to this point in time is guaranteed to work."""
         return max(self.whole[0], min(self.lost, self.now) - RETENTION) <= moment <= self.whole[1]
 
-    def serving(self) -> "list[Member]":
+    def serving(self) -> list[Member]:
         return [one for one in self.members if one.is_published and not one.process.paused]
 
-    def leader(self) -> "Member | None":
+    def leader(self) -> Member | None:
         return next((one for one in self.serving() if one.server.replica.leads), None)
 
     async def write(self) -> None:
@@ -133,7 +133,7 @@ class Cluster:
         self.is_changing = False
         self.env.marks["member_replaced"] += 1
 
-    async def _change(self, op: int, member: "Member", is_done: Callable[[Any], bool]) -> None:
+    async def _change(self, op: int, member: Member, is_done: Callable[[Any], bool]) -> None:
         async def ask(server: KvServer, message: MemberMessage) -> None:
             with suppress(KvError):
                 await server.membership.change(MemberChange(op=op, member=message))
@@ -161,7 +161,7 @@ class Cluster:
 class Member(simulated.Member):
     """All clusters have the same peer URLs and member IDs, as after a real disaster, so each has its own network."""
 
-    def __init__(self, cluster: Cluster, number: int, joins: "list[Member] | None" = None) -> None:
+    def __init__(self, cluster: Cluster, number: int, joins: list[Member] | None = None) -> None:
         super().__init__(cluster.env, number, joins, Member._observe, Member._ended, has_real_disk=True)
         self.cluster = cluster
         self.network = cluster.network

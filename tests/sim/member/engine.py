@@ -85,7 +85,7 @@ class Table:
         self.keys = keys or []
         self.values = values or {}
 
-    def copy(self) -> "Table":
+    def copy(self) -> Table:
         return Table(self.keys[:], self.values.copy())
 
     def rewrite(self, old: bytes, new: bytes) -> None:
@@ -95,7 +95,7 @@ class Table:
         return b"".join([_LENGTHS.pack(len(key), len(self.values[key])) + key + self.values[key] for key in self.keys])
 
     @classmethod
-    def decode(cls, data: bytes) -> "Table":
+    def decode(cls, data: bytes) -> Table:
         table = cls()
         at = 0
         while at < len(data):

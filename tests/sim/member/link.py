@@ -39,7 +39,7 @@ class Link:
 
     def open(
         self, method: str, metadata: Mapping[str, str], receive: Callable[[bytes], None], read_seconds: float = 0
-    ) -> "Stream":
+    ) -> Stream:
         """Open a stream. `receive` gets each message, and takes `read_seconds` for it."""
         start = self.channel(is_narrow=bool(read_seconds)).stream_stream(method)
         return Stream(lambda requests: start(requests, metadata=_pairs(metadata)), receive, read_seconds)

@@ -44,7 +44,7 @@ class _Exit(Exception):
     """Ends a process after a fatal error."""
 
 
-def _expect_no_error(member: "Member", how: str, error: BaseException | None) -> None:
+def _expect_no_error(member: Member, how: str, error: BaseException | None) -> None:
     if error is not None:
         raise error
 
@@ -54,9 +54,9 @@ class Member:
         self,
         env: Environment,
         number: int,
-        joins: "list[Member] | None" = None,
-        on_server: "Callable[[Member, KvServer], None]" = lambda member, server: None,
-        on_end: "Callable[[Member, str, BaseException | None], None]" = _expect_no_error,
+        joins: list[Member] | None = None,
+        on_server: Callable[[Member, KvServer], None] = lambda member, server: None,
+        on_end: Callable[[Member, str, BaseException | None], None] = _expect_no_error,
         *,
         has_real_disk: bool = False,
         has_real_transport: bool = False,
@@ -101,7 +101,7 @@ class Member:
         # A member that joins learns its id when it starts.
         self.id = next(one.id for one in first_members(self.config) if one.name == self.name) if joins is None else 0
 
-    def _make_config(self, joins: "list[Member] | None") -> ServerConfig:
+    def _make_config(self, joins: list[Member] | None) -> ServerConfig:
         options = self.env.options
         names = [f"m{one}" for one in range(1, options.members + 1)]
         if joins is not None:
@@ -370,6 +370,6 @@ class Member:
         assert self.server.node._raw is not None
         return self.server.node._raw.role
 
-    def spawn(self, coroutine: Any) -> "asyncio.Task[Any]":
+    def spawn(self, coroutine: Any) -> asyncio.Task[Any]:
         assert self.process is not None
         return self.process.spawn(coroutine)

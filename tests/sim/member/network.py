@@ -108,7 +108,7 @@ class Network:
     def _delay(self) -> int:
         return int(self.options.network_delay * MICROSECOND * (0.5 + self._rng.random()))
 
-    async def ask(self, sender: "SimTransport", to: NodeId, work: "Work", timeout: float = ASK_SECONDS) -> Any:
+    async def ask(self, sender: SimTransport, to: NodeId, work: Work, timeout: float = ASK_SECONDS) -> Any:
         """Run `work(transport)` in the process of node `to`, and return its result.
 
         Raise Lost if no response arrives. An exception that `work` raises is passed on.
@@ -138,7 +138,7 @@ class Network:
     def _at_root(self, delay: int, callback: Callable[..., object], *arguments: Any) -> None:
         self.loop.at(self.loop.now + delay, callback, *arguments, context=self.loop.root.context)
 
-    def _begin(self, sender: "SimTransport", to: NodeId, work: "Work", answer: "asyncio.Future[Any]") -> None:
+    def _begin(self, sender: SimTransport, to: NodeId, work: Work, answer: asyncio.Future[Any]) -> None:
         end = self.ends.get(to)
         if answer.done():
             return
@@ -152,22 +152,22 @@ class Network:
             self._asked[answer] = end.process
             end.process.call_soon(self._work, sender, end, work, answer)
 
-    def _vanish(self, answer: "asyncio.Future[Any]") -> None:
+    def _vanish(self, answer: asyncio.Future[Any]) -> None:
         """Fail a call to an unreachable peer after ASK_SECONDS, as keepalives would, even if its timeout is longer."""
         self._at_root(int(ASK_SECONDS * SECOND), _fail, answer, "the connection was lost")
 
-    def _work(self, sender: "SimTransport", end: "SimTransport", work: "Work", answer: "asyncio.Future[Any]") -> None:
+    def _work(self, sender: SimTransport, end: SimTransport, work: Work, answer: asyncio.Future[Any]) -> None:
         task = self.loop.create_task(work(end))
         self._tasks[task] = None
 
-        def done(task: "asyncio.Task[Any]") -> None:
+        def done(task: asyncio.Task[Any]) -> None:
             self._tasks.pop(task)
             self._at_root(self._delay(), self._end, sender, end, task, answer)
 
         task.add_done_callback(done)
 
     def _end(
-        self, sender: "SimTransport", end: "SimTransport", task: "asyncio.Task[Any]", answer: "asyncio.Future[Any]"
+        self, sender: SimTransport, end: SimTransport, task: asyncio.Task[Any], answer: asyncio.Future[Any]
     ) -> None:
         cut = self.cuts[end.identity.node_id, sender.identity.node_id] > 0
         if task.cancelled():
@@ -203,7 +203,7 @@ class Network:
             return
         end.arrived(message)
 
-    def _accepted(self, sender: "SimTransport", end: "SimTransport") -> bool:
+    def _accepted(self, sender: SimTransport, end: SimTransport) -> bool:
         pair = (sender.process, end.process)
         if pair in self._met:
             return True
@@ -305,7 +305,7 @@ class SimTransport(Transport):
 Work = Callable[[SimTransport], Coroutine[Any, Any, Any]]
 
 
-def _fail(answer: "asyncio.Future[Any]", reason: str) -> None:
+def _fail(answer: asyncio.Future[Any], reason: str) -> None:
     if not answer.done():
         answer.set_exception(Lost(reason))
 

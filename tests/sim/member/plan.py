@@ -44,7 +44,7 @@ class Plan:
         workloads: Sequence[str] = (),
         on: Collection[str] = (),
         off: Collection[str] = (),
-    ) -> "Plan":
+    ) -> Plan:
         """Draw a plan. The arguments override what the seed says."""
         chosen = [WORKLOADS[name] for name in workloads] or _draw_workloads(seed, set(on))
         if Restarts in chosen:

@@ -78,7 +78,7 @@ class Tcp:
         near.read()
         port.process.call_soon(far.read)
 
-    def ends_of(self, process: Process | None) -> "list[End]":
+    def ends_of(self, process: Process | None) -> list[End]:
         return [end for end in self.ends if end.process is process]
 
     def reset(self, process: Process) -> None:
@@ -91,7 +91,7 @@ class Tcp:
 class End(asyncio.Transport):
     """One end of a connection."""
 
-    peer: "End"
+    peer: End
 
     def __init__(self, tcp: Tcp, process: Process, protocol: Any) -> None:
         super().__init__({"socket": _NoSocket()})
@@ -114,7 +114,7 @@ class End(asyncio.Transport):
         """A stopping server closes a set of transports, whose order must not depend on their addresses."""
         return self._number
 
-    def connect_to(self, peer: "End", port: int) -> None:
+    def connect_to(self, peer: End, port: int) -> None:
         self.peer = peer
         self._extra["peername"] = peer.process.name, port
 

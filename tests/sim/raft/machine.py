@@ -52,7 +52,7 @@ class Registers:
         self.results: dict[int, int] = {}  # by operation number: the register's previous value
         self.duplicates = 0
 
-    def copy(self) -> "Registers":
+    def copy(self) -> Registers:
         """Return a copy, for example to keep as the state on disk."""
         other = Registers(self.configuration)
         other.applied_index = self.applied_index

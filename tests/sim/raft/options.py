@@ -128,7 +128,7 @@ class Options:
         """The approximate time to send a message, fsync it and receive the response."""
         return 2 * self.network_delay + self.sync_delay
 
-    def without(self, name: str) -> "Options":
+    def without(self, name: str) -> Options:
         """Return a copy with the switch `name` (one of SWITCHES) turned off. Used to shrink a failing run."""
         assert name in SWITCHES, f"no such switch: {name}"
         if name == "reorder":

@@ -54,11 +54,11 @@ class Plan:
     off: tuple[str, ...] = ()  # fault classes that were switched off
 
     @classmethod
-    def of(cls, seed: int, seconds: float = SECONDS) -> "Plan":
+    def of(cls, seed: int, seconds: float = SECONDS) -> Plan:
         options = draw(seed, seconds)
         return cls(options, draw_faults(options), draw_requests(options))
 
-    def until(self, time: int) -> "Plan":
+    def until(self, time: int) -> Plan:
         """Return this plan without the faults and requests after `time`."""
         return replace(
             self,
@@ -67,11 +67,11 @@ class Plan:
             requests=[request for request in self.requests if request.at <= time],
         )
 
-    def salted(self, salt: int) -> "Plan":
+    def salted(self, salt: int) -> Plan:
         """The same schedule with other random numbers."""
         return replace(self, options=replace(self.options, salt=salt))
 
-    def without(self, name: str) -> "Plan":
+    def without(self, name: str) -> Plan:
         return replace(self, options=self.options.without(name), off=(*self.off, name))
 
 

@@ -63,7 +63,7 @@ class Process:
         env: Environment,
         node_id: NodeId,
         configuration: Configuration,
-        send_snapshots: "Callable[[Process, RawNode], None]",
+        send_snapshots: Callable[[Process, RawNode], None],
     ) -> None:
         """`configuration` is the cluster's initial one, or empty for a process that joins later.
 

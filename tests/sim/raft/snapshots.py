@@ -82,7 +82,7 @@ class Sending:
             self._kept = machine.copy()
         return self._kept
 
-    def is_current(self, transfer: "Transfer") -> bool:
+    def is_current(self, transfer: Transfer) -> bool:
         return self._transfer is transfer
 
     def end(self, peer: NodeId, wanted: bool) -> None:

@@ -267,7 +267,7 @@ class World(Environment):
                 self.clock.run(self.clock.now + self.options.tick)
         raise AssertionError(f"liveness: a write through n{process.node_id:x} is never applied{self._state()}")
 
-    def _await(self, timeouts: int, what: str, condition: "_HasLeader | _Agree") -> None:
+    def _await(self, timeouts: int, what: str, condition: _HasLeader | _Agree) -> None:
         deadline = self.clock.now + timeouts * int(self.options.election_timeout * (1 + self.options.clock_error))
         while not condition.holds():
             assert self.clock.now < deadline, f"liveness: {what} after {timeouts} election timeouts{self._state()}"

@@ -69,7 +69,7 @@ class Copy(NamedTuple):
 class Member(simulated.Member):
     """All clusters have the same addresses and the same token, so each has its own network between members."""
 
-    def __init__(self, world: "World", network: Network, number: int, size: int) -> None:
+    def __init__(self, world: World, network: Network, number: int, size: int) -> None:
         super().__init__(world, number, has_real_disk=True)
         self.number = number
         self.network = network

@@ -390,7 +390,7 @@ class Workload:
                     session.responses.append(WatchResponse(response.header.revision, list(response.events)))
                     if self._final_revision is not None and session.next_revision > self._final_revision:
                         return
-        except (grpc.aio.AioRpcError, TimeoutError):
+        except grpc.aio.AioRpcError, TimeoutError:
             return
         finally:
             call.cancel()

@@ -63,7 +63,7 @@ class Job:
     sent: float
     features: list[str]
     options: dict[str, Any]
-    members: list["Job"] = field(default_factory=list)  # of the group whose final task this is
+    members: list[Job] = field(default_factory=list)  # of the group whose final task this is
     is_stored: bool | None = None  # None if the outcome of its submission is unknown
     acknowledged: float = math.inf
     seen_finished: float = math.inf

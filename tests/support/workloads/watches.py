@@ -27,7 +27,7 @@ class Write(NamedTuple):
     value: bytes | None  # None for a delete
 
     @classmethod
-    def of(cls, event: Event) -> "Write":
+    def of(cls, event: Event) -> Write:
         return cls(event.kv.mod_revision, event.kv.key, event.kv.value if event.type == "PUT" else None)
 
 

@@ -55,7 +55,7 @@ class Writes(Workload):
             self._clients[position] = self._new_client()
         return self._clients[position]
 
-    def _new_subject(self, story: Story) -> "Subject":
+    def _new_subject(self, story: Story) -> Subject:
         self._subjects.append(Subject(self, f"{self.name}-{len(self._subjects):04}-{story.__name__}"))
         return self._subjects[-1]
 

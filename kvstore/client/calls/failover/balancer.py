@@ -137,7 +137,7 @@ async def first_success(responses: Sequence[Awaitable[T]]) -> T:
             attempt.cancel()
 
 
-def _is_refused_by_unhealthy_member(attempt: "asyncio.Future[Any]") -> bool:
+def _is_refused_by_unhealthy_member(attempt: asyncio.Future[Any]) -> bool:
     error = attempt.exception()
     if not isinstance(error, rpc_error()):
         return False

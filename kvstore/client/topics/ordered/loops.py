@@ -28,7 +28,7 @@ class LoopGuard:
         # A weak reference to the generator, which is freed when its `for` loop is left.
         self._generator_ref: Callable[[], object] = lambda: None
 
-    def admit(self, generator: G, task: "asyncio.Task[Any] | None" = None) -> G:
+    def admit(self, generator: G, task: asyncio.Task[Any] | None = None) -> G:
         """Record that `task` (or this thread, if it is None) iterates with `generator`, and return `generator`.
 
         Raises RuntimeError if another task or thread is still iterating.

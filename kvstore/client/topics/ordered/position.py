@@ -33,7 +33,7 @@ def offset_before(change: Change) -> Offset:
 class Position:
     """The position of delivery during one turn, which is the time for which a subscriber holds the lock."""
 
-    def __init__(self, committed: Offset, earlier: "Position | None") -> None:
+    def __init__(self, committed: Offset, earlier: Position | None) -> None:
         """earlier: the position of the program's previous turn, if it had one."""
         self.delivered = committed  # the offset of the last change that was delivered or skipped
         self.previous = committed  # the value of `delivered` before the last delivery

@@ -49,7 +49,7 @@ class Subscriber:
         tasks: TaskCalls,
         turn: Turn,
         request: TaskSetSubscriptionRequest,
-        earlier: "Subscriber | None",
+        earlier: Subscriber | None,
     ) -> None:
         """Start watching the lock, and receiving retried dead letters.
 

@@ -185,7 +185,7 @@ def byte_limit(subcommand: str, text: str | None, flag: str = "--max-bytes") -> 
 
 
 @asynccontextmanager
-async def _quota_client(context: Context) -> "AsyncIterator[Client]":
+async def _quota_client(context: Context) -> AsyncIterator[Client]:
     """Yield the context's client, and explain the error of a member that does not support quotas."""
     try:
         yield context.client
@@ -193,7 +193,7 @@ async def _quota_client(context: Context) -> "AsyncIterator[Client]":
         raise Failure("this member has no quotas: it is etcd") from None
 
 
-def _write_quotas(context: Context, prefixes: "Sequence[PrefixQuota]", users: "Sequence[UserQuota]") -> None:
+def _write_quotas(context: Context, prefixes: Sequence[PrefixQuota], users: Sequence[UserQuota]) -> None:
     prefix_rows = [_prefix_row(quota, context.is_for_people) for quota in prefixes]
     user_rows = list(map(_user_row, users))
     if context.is_json:
@@ -210,7 +210,7 @@ def _write_quotas(context: Context, prefixes: "Sequence[PrefixQuota]", users: "S
             write(f"user {user}: requests a second {rate}, watches {watches}, rate limited {limited}")
 
 
-def _prefix_row(quota: "PrefixQuota", is_for_people: bool) -> tuple[str, str, str]:
+def _prefix_row(quota: PrefixQuota, is_for_people: bool) -> tuple[str, str, str]:
     keys = _usage_text(quota.used_keys, quota.max_keys, str)
     if quota.counting:
         keys += " (still counting)"
@@ -224,7 +224,7 @@ def _prefix_row(quota: "PrefixQuota", is_for_people: bool) -> tuple[str, str, st
     return quote(quota.prefix), sizes, keys
 
 
-def _user_row(quota: "UserQuota") -> tuple[str, str, str, str]:
+def _user_row(quota: UserQuota) -> tuple[str, str, str, str]:
     rate = str(quota.max_requests_per_second or "unlimited")
     return quote(quota.user.encode()), rate, _usage_text(quota.watches, quota.max_watches, str), str(quota.rate_limited)
 

@@ -105,13 +105,13 @@ async def role_revoke_permission(
     context.show(response_json(header), f"Permission of {what} is revoked from role {role}")
 
 
-def write_names(context: Context, field: str, listing: "Names") -> None:
+def write_names(context: Context, field: str, listing: Names) -> None:
     """Print user or role names, one per line. The table format is specific to kvctl."""
     document = response_json(listing.header, **{field: list(listing.names)})
     context.show_rows(document, [field.removesuffix("s").upper()], [[name] for name in listing.names])
 
 
-def write_role(context: Context, role: "Role") -> None:
+def write_role(context: Context, role: Role) -> None:
     if context.is_json:
         write_json(response_json(role.header, perm=list(map(_permission_json, role.permissions))))
     elif context.write_out is WriteOut.FIELDS:
@@ -130,7 +130,7 @@ def write_role(context: Context, role: "Role") -> None:
                     write(b"\t", range_text(permission.key, permission.range_end), _prefix_text(permission))
 
 
-def _permission_json(permission: "Permission") -> dict[str, object]:
+def _permission_json(permission: Permission) -> dict[str, object]:
     return present(
         permType=KINDS.index(permission.kind),
         key=base64_text(permission.key),
@@ -138,7 +138,7 @@ def _permission_json(permission: "Permission") -> dict[str, object]:
     )
 
 
-def write_permissions(roles: list["Role"]) -> None:
+def write_permissions(roles: list[Role]) -> None:
     """Print a table with one row per permission."""
     rows = [
         (role.name, permission.kind, quote(permission.key), quote(permission.range_end))
@@ -156,7 +156,7 @@ def range_text(key: bytes, range_end: bytes) -> bytes:
     return b"[%s, %s)" % (key, range_end)
 
 
-def _prefix_text(permission: "Permission") -> bytes:
+def _prefix_text(permission: Permission) -> bytes:
     key = permission.key
     if key and permission.range_end == prefix_end(key):
         return b" (prefix %s)" % key

@@ -30,7 +30,7 @@ class _Limits(NamedTuple):
     max_finished_bytes: int | None = None
 
     @staticmethod
-    def of(quota: "PrefixQuota") -> "_Limits":
+    def of(quota: PrefixQuota) -> _Limits:
         return _Limits(quota.max_bytes, quota.max_keys, quota.max_finished_bytes)
 
 
@@ -130,7 +130,7 @@ async def _limit_users(
     users: list[str],
     max_rate: int | None,
     max_watches: int | None,
-    quotas: "Sequence[UserQuota]",
+    quotas: Sequence[UserQuota],
     changes: list[str],
 ) -> None:
     before = {quota.user: (quota.max_requests_per_second, quota.max_watches) for quota in quotas}
@@ -141,7 +141,7 @@ async def _limit_users(
 
 
 async def _limit_prefixes(
-    context: Context, prefixes: list[bytes], requested: _Limits, quotas: "Sequence[PrefixQuota]", changes: list[str]
+    context: Context, prefixes: list[bytes], requested: _Limits, quotas: Sequence[PrefixQuota], changes: list[str]
 ) -> None:
     before = {quota.prefix: _Limits.of(quota) for quota in quotas}
     for prefix in prefixes:

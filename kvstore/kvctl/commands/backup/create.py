@@ -60,7 +60,7 @@ async def backup_create(
 
 
 async def _download(
-    parts: "AsyncIterator[SnapshotPart]", out: IO[bytes], path: Path, encryption_key: bytes | None
+    parts: AsyncIterator[SnapshotPart], out: IO[bytes], path: Path, encryption_key: bytes | None
 ) -> tuple[Header, int]:
     """Write the streamed backup to `out`, which stands for `path`, and return the backup's header and size."""
     first_part = await _receive_first_part(parts)
@@ -89,7 +89,7 @@ async def _download(
     return header, size
 
 
-async def _receive_first_part(parts: "AsyncIterator[SnapshotPart]") -> "SnapshotPart":
+async def _receive_first_part(parts: AsyncIterator[SnapshotPart]) -> SnapshotPart:
     try:
         return await anext(parts)
     except Unimplemented:

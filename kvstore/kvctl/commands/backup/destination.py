@@ -136,7 +136,7 @@ async def backup_timelines(
         say(f"Warning: {advice}")
 
 
-def _timeline_json(timeline: "Summary") -> dict[str, Any]:
+def _timeline_json(timeline: Summary) -> dict[str, Any]:
     from kvstore.operations.backup.complete.timeline import cluster_of
 
     return {
@@ -150,7 +150,7 @@ def _timeline_json(timeline: "Summary") -> dict[str, Any]:
     }
 
 
-def ambiguity_warning(catalog: "Catalog") -> str | None:
+def ambiguity_warning(catalog: Catalog) -> str | None:
     """Return a warning if a restore could not choose a timeline by itself."""
     problem = catalog.choice_needed()
     if not problem:

@@ -92,7 +92,7 @@ async def snapshot_status(
         context.show_rows(document, titles, [(f"{hash_:x}", revision, keys, size(bytes_))])
 
 
-def _snapshot_status(file: Path) -> "SnapshotStatus":
+def _snapshot_status(file: Path) -> SnapshotStatus:
     from kvstore.operations.backup.etcd.file import SnapshotFileError, database_bytes, has_hash, status, verify
 
     try:
@@ -106,7 +106,7 @@ def _snapshot_status(file: Path) -> "SnapshotStatus":
         raise Failure(str(error)) from None
 
 
-def _backup_status(file: Path) -> "SnapshotStatus":
+def _backup_status(file: Path) -> SnapshotStatus:
     """Return the status of a complete backup.
 
     `snapshot status` accepts such files because scripts run it on scheduled backups.

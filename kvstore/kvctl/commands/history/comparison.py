@@ -40,7 +40,7 @@ class _Window(NamedTuple):
 
 
 class MemberComparison:
-    def __init__(self, client: "Client", urls: tuple[str, ...], fetch_digests: FetchDigests) -> None:
+    def __init__(self, client: Client, urls: tuple[str, ...], fetch_digests: FetchDigests) -> None:
         self._client = client
         self._urls = urls
         self._fetch_digests = fetch_digests

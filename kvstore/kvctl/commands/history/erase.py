@@ -116,7 +116,7 @@ async def history_erasures(context: NoFields, wait: Wait = "0s") -> None:
         say("Nothing has been erased")
 
 
-async def _read_all_pages(client: "Client", first_page: "Erasures") -> "list[Erasure]":
+async def _read_all_pages(client: Client, first_page: Erasures) -> list[Erasure]:
     """Return all erasures, from the newest down to number 1."""
     erasures = list(first_page.erasures)
     while erasures and erasures[-1].number > 1:
@@ -125,13 +125,13 @@ async def _read_all_pages(client: "Client", first_page: "Erasures") -> "list[Era
     return erasures
 
 
-def _erasure_row(erasure: "Erasure") -> tuple[str, ...]:
+def _erasure_row(erasure: Erasure) -> tuple[str, ...]:
     user = quote(erasure.user.encode()) if erasure.user else "(authentication off)"
     time_text = shown_ns(erasure.time_ns)
     return str(erasure.number), time_text, user, _keys_text(erasure), f"up to revision {erasure.revision}"
 
 
-def _plan_lines(plan: "EraseResult") -> list[str]:
+def _plan_lines(plan: EraseResult) -> list[str]:
     at_least = "at least " if plan.more else ""  # the member stopped counting early
     keys = _keys_text(plan.erasure)
     if plan.values or plan.more:
@@ -154,7 +154,7 @@ def _key_lines(keys: tuple[bytes, ...], count: int, at_least: str) -> list[str]:
     return lines
 
 
-def _keys_text(erasure: "Erasure") -> str:
+def _keys_text(erasure: Erasure) -> str:
     if not erasure.range_end:
         return f"the key {quote(erasure.key)}"
     if erasure.range_end == prefix_end(erasure.key):
@@ -162,12 +162,12 @@ def _keys_text(erasure: "Erasure") -> str:
     return f"the keys from {quote(erasure.key)} to {quote(erasure.range_end)}"
 
 
-async def wait_for_erasure(client: "Client", number: int, timeout: float) -> "Erasures":
+async def wait_for_erasure(client: Client, number: int, timeout: float) -> Erasures:
     say(f"Erasure {number} is committed. It goes on without this command; `kvctl history erasures` shows how far.")
     return await _poll_members(client, number, timeout, PROBLEM_SECONDS)
 
 
-async def _poll_members(client: "Client", number: int, timeout: float, problem_seconds: float) -> "Erasures":
+async def _poll_members(client: Client, number: int, timeout: float, problem_seconds: float) -> Erasures:
     """Poll until erasure `number` is finished, `timeout` seconds have passed, or the unfinished members are stuck.
 
     problem_seconds: the unfinished members count as stuck once all of them have reported a problem for this long.
@@ -193,13 +193,13 @@ async def _poll_members(client: "Client", number: int, timeout: float, problem_s
         await asyncio.sleep(POLL_SECONDS)
 
 
-def _progress_text(member: "ErasureProgress") -> str:
+def _progress_text(member: ErasureProgress) -> str:
     return escaped(f"{member.name}: {member.problem or member.activity or 'catching up with the cluster'}")
 
 
 def report_outcome(
     context: Context,
-    status: "Erasures",
+    status: Erasures,
     number: int,
     finished_message: str = _FINISHED_MESSAGE,
     copies_note: str = _COPIES_NOTE,
@@ -221,14 +221,14 @@ def report_outcome(
     say(copies_note)
 
 
-def _erasure_json(erasure: "Erasure") -> dict[str, Any]:
+def _erasure_json(erasure: Erasure) -> dict[str, Any]:
     return asdict(erasure) | {"key": base64_text(erasure.key), "range_end": base64_text(erasure.range_end)}
 
 
-def _result_json(result: "EraseResult") -> dict[str, Any]:
+def _result_json(result: EraseResult) -> dict[str, Any]:
     counts = {"values": result.values, "keys": result.keys, "kept": result.kept, "more": result.more}
     return {"erasure": _erasure_json(result.erasure)} | counts
 
 
-def members_json(status: "Erasures", number: int) -> dict[str, Any]:
+def members_json(status: Erasures, number: int) -> dict[str, Any]:
     return {"members": [asdict(member) for member in status.members], "finished": not status.pending(number)}

@@ -190,7 +190,7 @@ async def history_diff(
         say("There are more differences: raise --limit")
 
 
-def _print_difference(context: Context, difference: "Difference") -> None:
+def _print_difference(context: Context, difference: Difference) -> None:
     if context.is_json:
         ttls = present(before_ttl=difference.before_ttl, after_ttl=difference.after_ttl)
         write_json({"before": kv_json(difference.before), "after": kv_json(difference.after), **ttls})

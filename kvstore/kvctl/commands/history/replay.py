@@ -89,7 +89,7 @@ async def history_verify(
     context.show(document, *lines, f"sha256 {store_digest}")
 
 
-async def _hash_keys(state: "PastKeys") -> Digest:
+async def _hash_keys(state: PastKeys) -> Digest:
     digest = Digest()
     async for kv in state:
         digest.add(row_of(kv))
@@ -107,7 +107,7 @@ async def _check_replay(context: Context, revision: int, store_digest: Digest) -
     return replica.change_count
 
 
-async def _first_differing_key(state: "PastKeys", replica: Replica) -> bytes:
+async def _first_differing_key(state: PastKeys, replica: Replica) -> bytes:
     """Return the first key in which the store and the replica differ. Both list their keys in order."""
     rows = replica.rows()
     async for kv in state:

@@ -61,7 +61,7 @@ class Digest:
 
 
 @contextmanager
-def new_replica(path: Path) -> Iterator["Replica"]:
+def new_replica(path: Path) -> Iterator[Replica]:
     """Create the SQLite file, readable only by its owner. Raises OSError if it exists."""
     os.close(os.open(path, os.O_CREAT | os.O_EXCL | os.O_WRONLY, 0o600))
     try:
@@ -93,7 +93,7 @@ class _StartRevisions(NamedTuple):
         return change.revision > self.of_key(change.event.kv.key)
 
 
-async def _find_start_revisions(client: "Client", target_revision: int) -> _StartRevisions | None:
+async def _find_start_revisions(client: Client, target_revision: int) -> _StartRevisions | None:
     """Return the revisions at which to copy the keys, or None if the rebuild can start from the empty store."""
     retention = await client.history_retention()
 
@@ -108,7 +108,7 @@ async def _find_start_revisions(client: "Client", target_revision: int) -> _Star
     return _StartRevisions(ordinary_start, topics_start)
 
 
-async def _history_start(client: "Client", first_retained_revision: int) -> int | None:
+async def _history_start(client: Client, first_retained_revision: int) -> int | None:
     """Return the oldest revision from which changes can be replayed, or None if the history has no changes."""
     with warnings.catch_warnings(action="ignore", category=UserWarning):  # the client warns that older ones are pruned
         oldest_changes = [change async for change in client.history(limit=1)]
@@ -126,7 +126,7 @@ class Replica:
         self.change_count = 0  # the number of changes that have been replayed
         self.has_erased = False  # whether a value was empty because it had been erased
 
-    async def rebuild(self, client: "Client", revision: int) -> None:
+    async def rebuild(self, client: Client, revision: int) -> None:
         """Rebuild the keys as of `revision`. Raises Failure if a change does not follow from the previous ones."""
         starts = await _find_start_revisions(client, revision)
         if starts is None:
@@ -137,14 +137,14 @@ class Replica:
         if starts.ordinary_keys < revision:
             await self._replay_after(client, starts, revision)
 
-    async def _copy_start_state(self, client: "Client", starts: _StartRevisions) -> None:
+    async def _copy_start_state(self, client: Client, starts: _StartRevisions) -> None:
         self._database.execute("BEGIN")
         await self._copy_keys(client, _ALL_KEYS, starts.ordinary_keys, starts)
         if starts.topic_keys > starts.ordinary_keys:
             await self._copy_keys(client, TOPIC_KEYS, starts.topic_keys, starts)
         self._database.execute("COMMIT")
 
-    async def _replay_after(self, client: "Client", starts: _StartRevisions, revision: int) -> None:
+    async def _replay_after(self, client: Client, starts: _StartRevisions, revision: int) -> None:
         """Replay the changes up to `revision` that the copied keys do not reflect yet."""
         changes = client.history(from_revision=starts.ordinary_keys + 1, to_revision=revision)
         # The client warns that some messages were pruned. They are not needed, because the keys of topics were
@@ -152,7 +152,7 @@ class Replica:
         with warnings.catch_warnings(action="ignore", category=UserWarning):
             await self.replay(change async for change in changes if starts.needs_replay(change))
 
-    async def _copy_keys(self, client: "Client", prefix: bytes, revision: int, starts: _StartRevisions) -> None:
+    async def _copy_keys(self, client: Client, prefix: bytes, revision: int, starts: _StartRevisions) -> None:
         """Insert the keys under the prefix as they were at `revision`, if that is their start revision."""
         # The client warns if topics are incomplete at this revision. That is harmless, because their keys are then
         # skipped here and copied at `starts.topic_keys`.
@@ -197,7 +197,7 @@ class Replica:
         self._database.executemany("REPLACE INTO keys VALUES (?, ?, ?, ?, ?, ?)", live_rows)
         self._database.execute("COMMIT")
 
-    async def add_ttls(self, client: "Client", revision: int) -> None:
+    async def add_ttls(self, client: Client, revision: int) -> None:
         """Add the table `ttls`, with the keys that had a TTL at `revision`.
 
         NULL means that the history does not know whether the key had a TTL.

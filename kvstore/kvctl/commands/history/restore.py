@@ -78,9 +78,7 @@ async def history_restore(
         await confirm_and_commit(context, plan, question, yes=yes, in_parts=in_parts)
 
 
-async def _report_ttl_differences(
-    client: "Client", keys: KeyRange, past: dict[str, Any], current_revision: int
-) -> None:
+async def _report_ttl_differences(client: Client, keys: KeyRange, past: dict[str, Any], current_revision: int) -> None:
     """Print the keys whose value is the same as at `past` but whose TTL differs. A diff omits such keys."""
     old_ttls = await _read_ttls(client, keys, past)
     new_ttls = await _read_ttls(client, keys, {"revision": current_revision})
@@ -95,7 +93,7 @@ async def _report_ttl_differences(
         say("\n".join(lines))
 
 
-async def _read_ttls(client: "Client", keys: KeyRange, point: dict[str, Any]) -> dict[tuple[bytes, int], float]:
+async def _read_ttls(client: Client, keys: KeyRange, point: dict[str, Any]) -> dict[tuple[bytes, int], float]:
     """Return the known TTLs at a point, as a mapping from (key, hash of the value) to seconds."""
     # A diff against the empty store lists every key with its TTL.
     end = {f"to_{unit}": value for unit, value in point.items()}

@@ -124,7 +124,7 @@ async def _change_kept(context: Context, prefixes: list[str], topics: list[str],
         await context.client.stop_keeping_history(os.fsencode(prefix))
 
 
-def _retention_json(retention: "HistoryRetention") -> dict[str, Any]:
+def _retention_json(retention: HistoryRetention) -> dict[str, Any]:
     prefixes = [{"prefix": base64_text(key), "age_seconds": _seconds(age)} for key, age in retention.prefixes.items()]
     kept = [
         {"prefix": base64_text(entry.prefix), "from_revision": entry.from_revision, "bytes": entry.size}
@@ -151,7 +151,7 @@ def _seconds(duration: timedelta | None) -> int | None:
     return None if duration is None else int(duration.total_seconds())
 
 
-def _write_retention(retention: "HistoryRetention") -> None:
+def _write_retention(retention: HistoryRetention) -> None:
     write(f"retention: {_policy_text(retention)}")
     for key, age in retention.prefixes.items():
         write(f"  keys that begin with {quote(key)}: {_age_text(age)}")
@@ -208,7 +208,7 @@ def _parse_prefixes(texts: list[str]) -> dict[bytes, timedelta]:
     return ages
 
 
-def _policy_text(retention: "HistoryRetention") -> str:
+def _policy_text(retention: HistoryRetention) -> str:
     bounds = []
     if retention.size is not None:
         bounds.append(shown_size(retention.size) + (" (the default)" if retention.is_default else ""))

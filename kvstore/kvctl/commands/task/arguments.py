@@ -50,7 +50,7 @@ Text = Annotated[
 ]
 
 
-def parse_filters(subcommand: str, workflows: bool, astray: bool, **options: list[str] | None) -> "DeletionFilters":
+def parse_filters(subcommand: str, workflows: bool, astray: bool, **options: list[str] | None) -> DeletionFilters:
     """Return the client's filters for the options that are given."""
     filters: dict[str, object] = {"only_workflows": True} if workflows else {}
     if astray:

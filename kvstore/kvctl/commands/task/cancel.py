@@ -80,7 +80,7 @@ async def task_cancel(
         await _cancel_one(context, id_, force)
 
 
-async def _cancel_matching(context: Context, filters: "TaskFilters", *, force: bool, dry_run: bool, yes: bool) -> None:
+async def _cancel_matching(context: Context, filters: TaskFilters, *, force: bool, dry_run: bool, yes: bool) -> None:
     # `everything` only permits a call without filters, as --all makes. Any filters still apply.
     cancel_all = partial(context.client.tasks.cancel_all, everything=True, force=force, **filters)
     if dry_run:

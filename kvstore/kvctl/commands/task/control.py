@@ -155,7 +155,7 @@ async def task_dismiss(
     context.show({"dismissed": count}, str(count))
 
 
-def _check_selection(action: str, id_: str, queue: str, select_all: bool, filters: "TaskFilters") -> None:
+def _check_selection(action: str, id_: str, queue: str, select_all: bool, filters: TaskFilters) -> None:
     names_one_task = id_ and not queue and not select_all
     names_whole_queue = queue and select_all and not id_
     if not (names_one_task or names_whole_queue):
@@ -166,7 +166,7 @@ def _check_selection(action: str, id_: str, queue: str, select_all: bool, filter
         raise usage(f"task {action}: a filter is empty")
 
 
-async def _list_dead_letters(context: Context, queue: str, filters: "TaskFilters") -> list[str]:
+async def _list_dead_letters(context: Context, queue: str, filters: TaskFilters) -> list[str]:
     selection: TaskFilters = {**filters, "queue": queue, "state": "failed"}  # the API's name for dead-lettered
     tasks = context.client.tasks.find_all(**selection)
     ids = [task.id async for task in tasks]

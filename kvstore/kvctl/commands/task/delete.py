@@ -128,11 +128,11 @@ async def task_delete(
 async def _delete(
     context: Context,
     ids: list[str],
-    filters: "DeletionFilters",
+    filters: DeletionFilters,
     *,
     dry_run: bool = False,
     among: Collection[str] | None = None,
-) -> "Deleted":
+) -> Deleted:
     """Delete the tasks with these IDs or, without IDs, those that match the filters.
 
     among: limits the filters to the tasks that the user has confirmed.
@@ -143,7 +143,7 @@ async def _delete(
     return await context.client.tasks.delete_all(everything=True, among=among, dry_run=dry_run, **filters)
 
 
-async def _delete_by_id(context: Context, ids: list[str], dry_run: bool) -> "Deleted":
+async def _delete_by_id(context: Context, ids: list[str], dry_run: bool) -> Deleted:
     """Delete each task with its descendants, and merge the results. A refusal does not stop the other deletions."""
     from kvstore.client.tasks import Deleted
 
@@ -174,7 +174,7 @@ async def _delete_by_id(context: Context, ids: list[str], dry_run: bool) -> "Del
     return Deleted(tuple(deleted), refused, parents, astray)
 
 
-def _confirm(plan: "Deleted", erase: bool) -> None:
+def _confirm(plan: Deleted, erase: bool) -> None:
     selection.say_plan("delete", plan)
     _say_astray(plan)
     if erase:
@@ -182,17 +182,17 @@ def _confirm(plan: "Deleted", erase: bool) -> None:
     typer.confirm("Delete and erase permanently?" if erase else "Delete permanently?", abort=True, err=True)
 
 
-def _say_astray(plan: "Deleted") -> None:
+def _say_astray(plan: Deleted) -> None:
     if plan.astray:
         runs = counted(len(plan.astray), "astray run")
         say(f"This includes {runs}. Such a run has not finished, and deleting it compensates nothing.")
 
 
-def _counts_json(result: "Deleted") -> dict[str, int]:
+def _counts_json(result: Deleted) -> dict[str, int]:
     return {"deleted": result.deleted, "refused": result.refused}
 
 
-async def _erase_and_report(context: Context, result: "Deleted", wait_seconds: float) -> None:
+async def _erase_and_report(context: Context, result: Deleted, wait_seconds: float) -> None:
     if not result.deleted:
         context.show(_counts_json(result), "0")
         flush()
@@ -209,7 +209,7 @@ async def _erase_and_report(context: Context, result: "Deleted", wait_seconds: f
     history_erase.report_outcome(context, status, erasure_number, _FINISHED_MESSAGE, _COPIES_NOTE)
 
 
-async def _warn_of_remaining_parents(context: Context, result: "Deleted") -> None:
+async def _warn_of_remaining_parents(context: Context, result: Deleted) -> None:
     for parent in sorted(result.parents - set(result.ids)):
         if await _task_exists(context, parent):
             say(f"warning: the run {escaped(parent)} stays, and its journal keeps the results of its children")

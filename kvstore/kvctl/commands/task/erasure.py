@@ -25,7 +25,7 @@ ERASE_ALL_COMMANDS: Final = (
 )
 
 
-async def erase_deleted_tasks(client: "Client", ids: Collection[str]) -> int:
+async def erase_deleted_tasks(client: Client, ids: Collection[str]) -> int:
     """Commit the erasures for these deleted tasks, and return the number of the last erasure."""
     with advise_on_failure(ERASE_ALL_COMMANDS):
         has_django_errors = await _may_have_django_errors(client)
@@ -43,13 +43,13 @@ async def erase_deleted_tasks(client: "Client", ids: Collection[str]) -> int:
     return erasure_number
 
 
-async def _may_have_django_errors(client: "Client") -> bool:
+async def _may_have_django_errors(client: Client) -> bool:
     """Return whether a dry run finds past values under DJANGO_KEYS, or stops counting before it has seen all keys."""
     plan = await client.erase_history(DJANGO_KEYS, prefix=True, dry_run=True)
     return plan.values > 0 or plan.more
 
 
-async def _find_error_keys(client: "Client", ids: Collection[str]) -> dict[str, set[bytes]]:
+async def _find_error_keys(client: Client, ids: Collection[str]) -> dict[str, set[bytes]]:
     """Return the keys in the history that have held the errors of these tasks, by each task's prefix."""
     from kvstore.client.history.missing import NothingRetained
     from kvstore.client.tasks.django_errors import django_prefix, is_django_attempt
@@ -66,7 +66,7 @@ async def _find_error_keys(client: "Client", ids: Collection[str]) -> dict[str, 
     return dict(sorted(keys_by_prefix.items()))
 
 
-async def _erase_error_keys(client: "Client", keys_by_prefix: dict[str, set[bytes]]) -> int:
+async def _erase_error_keys(client: Client, keys_by_prefix: dict[str, set[bytes]]) -> int:
     """Commit one erasure for each task's keys, and return the number of the last erasure."""
     remaining_commands = [f"kvctl history erase {prefix} --prefix --yes" for prefix in keys_by_prefix]
     erasure_numbers = []

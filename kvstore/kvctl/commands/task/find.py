@@ -94,7 +94,7 @@ async def task_list(
     await _print_tasks(context, tasks, limit)
 
 
-async def _print_tasks(context: Context, tasks: AsyncIterator["TaskInfo"], limit: int) -> None:
+async def _print_tasks(context: Context, tasks: AsyncIterator[TaskInfo], limit: int) -> None:
     """Print up to `limit` tasks: as a table for people, and as they arrive for scripts."""
     count = 0
     partial_matches = 0
@@ -119,7 +119,7 @@ async def _print_tasks(context: Context, tasks: AsyncIterator["TaskInfo"], limit
         say("there are more tasks; see --limit")
 
 
-async def _choose_order(context: Context, filters: "TaskFilters") -> Order:
+async def _choose_order(context: Context, filters: TaskFilters) -> Order:
     """Choose the order if --order is omitted: newest first for a terminal or a table, and by ID for scripts.
 
     If the cluster cannot list the newest tasks first, print the reason and sort by ID.

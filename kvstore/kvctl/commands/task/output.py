@@ -41,7 +41,7 @@ _OPTIONAL_FIELDS: Final = (
 )
 
 
-def readable_row(task: "TaskInfo") -> tuple[str, ...]:
+def readable_row(task: TaskInfo) -> tuple[str, ...]:
     """Return the cells under TASK_TITLES."""
     started = shown_ns(task.started_ms * 10**6) if task.started_ms else ""
     return (
@@ -56,7 +56,7 @@ def readable_row(task: "TaskInfo") -> tuple[str, ...]:
     )
 
 
-def _details(task: "TaskInfo") -> str:
+def _details(task: TaskInfo) -> str:
     if task.is_pruned and not task.result:
         return "pruned for lack of space"
 
@@ -70,12 +70,12 @@ def _details(task: "TaskInfo") -> str:
     return details
 
 
-def state(task: "TaskInfo") -> str:
+def state(task: TaskInfo) -> str:
     """Return the state as people see it, such as "dead-lettered" for the API's "failed"."""
     return state_word(task.state, task.is_suspended)
 
 
-def call(task: "TaskInfo") -> str:
+def call(task: TaskInfo) -> str:
     """Return the task as a Python call, such as `order(1042, rush=True)`. It is not escaped."""
     if task.is_pruned:
         return f"{task.name}(...)"
@@ -90,7 +90,7 @@ def call(task: "TaskInfo") -> str:
     return f"{task.name} {task.payload.decode(errors='surrogateescape')}".strip()
 
 
-def duration(task: "TaskInfo") -> str:
+def duration(task: TaskInfo) -> str:
     """Return how long the task took, or how long it has been in progress."""
     if task.started_ms and _is_in_progress(task):
         elapsed = max(time.time() - task.started_ms / 1000, 0)
@@ -100,7 +100,7 @@ def duration(task: "TaskInfo") -> str:
     return _duration_text(task.duration)
 
 
-def _is_in_progress(task: "TaskInfo") -> bool:
+def _is_in_progress(task: TaskInfo) -> bool:
     if task.is_workflow:
         return task.state not in FINISHED
     return task.state == "running"
@@ -120,7 +120,7 @@ def shortened(text: str, length: int) -> str:
     return text if len(text) <= length else f"{text[:length]}..."
 
 
-def task_row(task: "TaskInfo") -> tuple[str, ...]:
+def task_row(task: TaskInfo) -> tuple[str, ...]:
     """Return the columns that scripts parse."""
     time_text = iso_time(task.time_ms * 10**6) if task.time_ms else ""
     return (
@@ -134,7 +134,7 @@ def task_row(task: "TaskInfo") -> tuple[str, ...]:
     )
 
 
-def note(task: "TaskInfo") -> str:
+def note(task: TaskInfo) -> str:
     """Return a one-line summary: the task's progress, or the last line of its last error."""
     return escaped(task.progress or last_line(task.error))
 
@@ -143,7 +143,7 @@ def last_line(error: str) -> str:
     return error.strip().rpartition("\n")[2]
 
 
-def record_json(record: "TaskInfo | QueueInfo | ScheduleInfo | SubscriptionInfo | JournalEntry") -> dict[str, Any]:
+def record_json(record: TaskInfo | QueueInfo | ScheduleInfo | SubscriptionInfo | JournalEntry) -> dict[str, Any]:
     """Return the fields that are not empty, with bytes in base64."""
     document = {}
     for name, value in present(**asdict(record)).items():
@@ -154,7 +154,7 @@ def record_json(record: "TaskInfo | QueueInfo | ScheduleInfo | SubscriptionInfo 
     return document
 
 
-def show_record(context: Context, record: "TaskInfo | QueueInfo | ScheduleInfo", *lines: str) -> None:
+def show_record(context: Context, record: TaskInfo | QueueInfo | ScheduleInfo, *lines: str) -> None:
     """Print one item of a list.
 
     `lines` is the output for `-w simple`. For people, nothing is printed: the caller prints a table.

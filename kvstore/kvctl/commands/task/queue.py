@@ -77,7 +77,7 @@ async def task_queue(
     show_table(context, QUEUE_TITLES, map(_queue_row, queues))
 
 
-def _queue_row(queue: "QueueInfo") -> tuple[object, ...]:
+def _queue_row(queue: QueueInfo) -> tuple[object, ...]:
     counts = (queue.waiting, queue.delayed, queue.running, queue.dead, queue.workers)
     concurrency: int | str = queue.concurrency or ""
     if queue.key_concurrency:
@@ -87,7 +87,7 @@ def _queue_row(queue: "QueueInfo") -> tuple[object, ...]:
     return escaped(queue.name), *counts, concurrency, rate, queue.paused, stored
 
 
-def _queue_line(queue: "QueueInfo") -> str:
+def _queue_line(queue: QueueInfo) -> str:
     parts = [
         f"{queue.waiting} waiting, {queue.delayed} delayed, {queue.running} running, {queue.dead} dead",
         f"{queue.workers} workers",

@@ -164,7 +164,7 @@ async def _print_schedules(context: Context, name: str) -> None:
     show_table(context, SCHEDULE_TITLES, map(_schedule_row, schedules))
 
 
-def _schedule_row(schedule: "ScheduleInfo") -> tuple[str, ...]:
+def _schedule_row(schedule: ScheduleInfo) -> tuple[str, ...]:
     next_run = iso_time(schedule.next_ms * _NS_PER_MS) if schedule.next_ms else "paused"
     return (
         escaped(schedule.name),
@@ -177,7 +177,7 @@ def _schedule_row(schedule: "ScheduleInfo") -> tuple[str, ...]:
     )
 
 
-def _recurrence(schedule: "ScheduleInfo") -> str:
+def _recurrence(schedule: ScheduleInfo) -> str:
     if schedule.cron:
         return f"{schedule.cron} {schedule.time_zone}".strip()
     return f"every {schedule.every:g}s"

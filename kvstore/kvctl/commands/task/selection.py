@@ -16,7 +16,7 @@ SHOWN_MAX: Final = 10  # the most tasks that a prompt or a list of refusals name
 SelectAll = Annotated[bool, typer.Option("--all", help="Select all tasks, if no filter is given.")]
 
 
-def check(subcommand: str, ids: list[str], filters: "TaskFilters", select_all: bool) -> None:
+def check(subcommand: str, ids: list[str], filters: TaskFilters, select_all: bool) -> None:
     selects_by_filter = bool(filters) or select_all
     if bool(ids) == selects_by_filter:  # both were given, or neither was
         raise usage(f"{subcommand}: give either IDs, or filters or --all")
@@ -24,7 +24,7 @@ def check(subcommand: str, ids: list[str], filters: "TaskFilters", select_all: b
         raise usage(f"{subcommand}: an ID or a filter is empty")
 
 
-def show_plan(context: Context, plan: "CancelledTasks | Deleted") -> None:
+def show_plan(context: Context, plan: CancelledTasks | Deleted) -> None:
     """Print the result of --dry-run."""
     document = present(ids=list(plan.ids))  # the JSON omits empty fields
     if plan.reasons:
@@ -34,7 +34,7 @@ def show_plan(context: Context, plan: "CancelledTasks | Deleted") -> None:
     say_refusals(plan)
 
 
-def say_plan(verb: str, plan: "CancelledTasks | Deleted") -> None:
+def say_plan(verb: str, plan: CancelledTasks | Deleted) -> None:
     """Print the summary that comes before a prompt."""
     say_refusals(plan)
     say(f"To {verb}: {counted(len(plan.ids), 'task')}")
@@ -44,7 +44,7 @@ def say_plan(verb: str, plan: "CancelledTasks | Deleted") -> None:
         say(f"  and {len(plan.ids) - SHOWN_MAX} more, which --dry-run prints")
 
 
-def say_refusals(result: "CancelledTasks | Deleted") -> None:
+def say_refusals(result: CancelledTasks | Deleted) -> None:
     for id_, reason in list(result.reasons.items())[:SHOWN_MAX]:
         say(f"refused: {escaped(id_)}: {escaped(reason)}")
     if result.refused > SHOWN_MAX:

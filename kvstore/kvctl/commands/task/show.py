@@ -58,7 +58,7 @@ async def task_show(context: Context, id_: arguments.TaskId) -> None:
         _show_timeline(context, journal)
 
 
-def _show_timeline(context: Context, journal: Sequence["JournalEntry"]) -> None:
+def _show_timeline(context: Context, journal: Sequence[JournalEntry]) -> None:
     write("Timeline:")
     rows = _timeline(journal, context.is_for_people)
     if context.is_for_people:
@@ -85,10 +85,10 @@ def _write_aligned(lines: Sequence[Sequence[str]]) -> None:
     """Print every column, however wide or empty, because scripts may rely on them."""
     widths = [max(map(len, column)) for column in zip(*lines, strict=True)]
     for line in lines:
-        write("  ".join(map(str.ljust, line, widths)).rstrip())
+        write("  ".join(map(str.ljust, line, widths, strict=False)).rstrip())
 
 
-def _timeline(journal: Sequence["JournalEntry"], is_for_people: bool) -> Iterator[tuple[str, ...]]:
+def _timeline(journal: Sequence[JournalEntry], is_for_people: bool) -> Iterator[tuple[str, ...]]:
     # The entry for a child's completion has no name, but has the same key as the entry that started the child.
     child_names = {entry.key: entry.name for entry in journal if entry.kind == "child"}
     for entry in journal:
@@ -99,7 +99,7 @@ def _timeline(journal: Sequence["JournalEntry"], is_for_people: bool) -> Iterato
         yield str(entry.number), time, entry.kind, escaped(name), took, escaped(details)
 
 
-def _entry_details(entry: "JournalEntry", is_for_people: bool) -> str:
+def _entry_details(entry: JournalEntry, is_for_people: bool) -> str:
     state = state_word(entry.state) if is_for_people else entry.state
     outcome = output.last_line(entry.error) or _decode(entry.data)
     parts = [state, output.shortened(outcome, DETAIL_LENGTH)]
@@ -118,7 +118,7 @@ def _time_text(time_ms: int, is_for_people: bool) -> str:
     return shown_ns(time_ns) if is_for_people else iso_time(time_ns)
 
 
-def _fields(task: "TaskInfo", is_for_people: bool) -> dict[str, str]:
+def _fields(task: TaskInfo, is_for_people: bool) -> dict[str, str]:
     """Return the task's one-line fields by title. Those that do not apply are empty."""
     time_title = "Ended" if task.state in FINISHED else "Until"
     is_waiting_run = task.is_workflow and task.state == "delayed"
@@ -151,12 +151,12 @@ def _fields(task: "TaskInfo", is_for_people: bool) -> dict[str, str]:
     return fields
 
 
-def _key_holders(task: "TaskInfo") -> str:
+def _key_holders(task: TaskInfo) -> str:
     unnamed = task.key_holder_count - len(task.key_holders)
     return joined(" and ", ", ".join(task.key_holders), counted(unnamed, "other task") if unnamed else "")
 
 
-def _task_lines(task: "TaskInfo", is_for_people: bool) -> Iterator[str]:
+def _task_lines(task: TaskInfo, is_for_people: bool) -> Iterator[str]:
     for title, text in _fields(task, is_for_people).items():
         if text:
             yield f"{title}: {escaped(text)}"

@@ -76,7 +76,7 @@ def _line_display(context: Context) -> Iterator[Show]:
     """Yield a function that prints a task, unless the task is unchanged since it was last printed."""
     shown: dict[str, TaskInfo] = {}
 
-    def show(task: "TaskInfo") -> None:
+    def show(task: TaskInfo) -> None:
         if shown.get(task.id) != task:
             shown[task.id] = task
             show_record(context, task, "\t".join(task_row(task)))
@@ -95,7 +95,7 @@ def _bar_display() -> Iterator[Show]:
     with Progress(task_column, BarColumn(bar_width=20), state_column, TimeElapsedColumn()) as progress:
         bars: dict[str, TaskID] = {}
 
-        def show(task: "TaskInfo") -> None:
+        def show(task: TaskInfo) -> None:
             state = joined(" ", state_word(task.state, task.is_suspended), note(task))
             if task.id not in bars:
                 what = f"{escaped(task.id)} {escaped(task.name)}"

@@ -144,7 +144,7 @@ class Bucket:
                 self.link.succeeded(size, time.monotonic() - began)
                 return result
 
-    def _download_pieces(self, name: str) -> Generator[Any, None, None]:
+    def _download_pieces(self, name: str) -> Generator[Any]:
         offset = 0
         failures = 0
         while True:

@@ -59,7 +59,7 @@ class Lineage:
         in_any_folder = self.heartbeats.get(heartbeat_key(name), default)
         return self.heartbeats.get(heartbeat_key(name, folder_identity), in_any_folder)
 
-    def branch(self, parent: str, at: Position, left_behind: "Lineage") -> "Lineage":
+    def branch(self, parent: str, at: Position, left_behind: Lineage) -> Lineage:
         """Return the lineage of a new cluster that continues the timeline `parent` from the position `at`.
 
         parent: "" if the old cluster shipped no log.
@@ -90,7 +90,7 @@ class Lineage:
             settled = {name: Position(int(entry), int(term)) for name, (entry, term) in document["settled"].items()}
             heartbeats = {name: int(time) for name, time in document.get("alive", {}).items()}
             return cls(str(document["parent"]), settled, heartbeats)
-        except (ValueError, KeyError, TypeError, AttributeError, OverflowError, RecursionError):
+        except ValueError, KeyError, TypeError, AttributeError, OverflowError, RecursionError:
             return cls()
 
 

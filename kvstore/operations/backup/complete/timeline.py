@@ -249,7 +249,7 @@ class Timeline:
             raise
         except Missing:
             return Heartbeat()
-        except (codec.BackupError, LookupError, TypeError, ValueError):
+        except codec.BackupError, LookupError, TypeError, ValueError:
             return Heartbeat(time=UNREADABLE_HEARTBEAT)
 
     def write_heartbeat(self, heartbeat: Heartbeat) -> None:

@@ -26,7 +26,7 @@ from kvstore.store.state.mvcc.store import ReadView
 _CHUNK: Final = 256  # rows that are read from the store at once
 _KEY_TAG: Final = b"\x0a"  # KeyValue.key, the only field that etcd stores for a deletion
 
-RowChunks = AsyncGenerator[list[tuple[bytes, bytes]], None]  # lists of (key, value), which may be empty
+RowChunks = AsyncGenerator[list[tuple[bytes, bytes]]]  # lists of (key, value), which may be empty
 
 
 class _EventFilter(Protocol):
@@ -44,7 +44,7 @@ class SnapshotEvents:
         self._topic_messages = topic_messages
 
     @staticmethod
-    async def select(view: ReadView, time_budget: Budget) -> "SnapshotEvents":
+    async def select(view: ReadView, time_budget: Budget) -> SnapshotEvents:
         """Scan the store for the compacted events that the file must keep."""
         survivors = Survivors(view)
         await survivors.find(time_budget)  # each `find` stores its result in its object

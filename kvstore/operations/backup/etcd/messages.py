@@ -84,7 +84,7 @@ class Messages:
                     self._needed.add(need)
         await self._needed.merge(self._budget)
 
-    async def _unread_ranges(self) -> AsyncGenerator[Need, None]:
+    async def _unread_ranges(self) -> AsyncGenerator[Need]:
         """Yield what each subscription has yet to read."""
         subscriptions_with_range = set()
         async for _, value in self._task_rows(_QUEUES):
@@ -98,7 +98,7 @@ class Messages:
         async for need in self._unread_by_older_clients(subscriptions_with_range):
             yield need
 
-    async def _unread_by_older_clients(self, subscriptions_with_range: set[bytes]) -> AsyncGenerator[Need, None]:
+    async def _unread_by_older_clients(self, subscriptions_with_range: set[bytes]) -> AsyncGenerator[Need]:
         """Release 0.1 has not stored the key range of an ordered subscription, so assume that it reads all keys."""
         revoked_leases = self._view.ended
         async for _, value in self._rows(*schema.latest_rows(SUBSCRIPTION_KEYS, schema.after(SUBSCRIPTION_KEYS))):
@@ -111,7 +111,7 @@ class Messages:
                 revision, _ = offset
                 yield Need(low=b"", high=None, first_revision=revision)
 
-    async def _unfinished_messages(self) -> AsyncGenerator[Need, None]:
+    async def _unfinished_messages(self) -> AsyncGenerator[Need]:
         """Yield the waiting and dead-lettered messages, which their subscription's offset has already passed."""
         for kind in (DELIVERIES, UNSUCCESSFUL):  # the rows of waiting and of dead-lettered tasks
             async for row, _ in self._task_rows(kind):
@@ -138,10 +138,10 @@ class Messages:
             revisions.append(offset.revision + 1 if is_complete else offset.revision)
         return min(revisions)
 
-    def _task_rows(self, kind: bytes) -> AsyncGenerator[tuple[bytes, bytes], None]:
+    def _task_rows(self, kind: bytes) -> AsyncGenerator[tuple[bytes, bytes]]:
         return self._rows(schema.TASK + kind, schema.after(schema.TASK + kind))
 
-    async def _rows(self, low: bytes, high: bytes) -> AsyncGenerator[tuple[bytes, bytes], None]:
+    async def _rows(self, low: bytes, high: bytes) -> AsyncGenerator[tuple[bytes, bytes]]:
         scan = self._view.scan(low, high)
         while rows := scan.rows(_CHUNK):
             for row in rows:

@@ -157,7 +157,7 @@ class _Spooler:
         self._offset += len(pages)
 
 
-async def blobs(spooled: SpooledFile) -> AsyncGenerator[tuple[bytes, int], None]:
+async def blobs(spooled: SpooledFile) -> AsyncGenerator[tuple[bytes, int]]:
     """Yield the file in blobs, each with the number of bytes still to come. The last blob is the file's SHA-256."""
     digest = hashlib.sha256()
     sent = 0

@@ -23,7 +23,7 @@ def has_ttls(view: Reader) -> bool:
     return bool(view.scan(*ttl_rows(b"", None)).keys(1))
 
 
-async def file_rows(view: ReadView) -> AsyncGenerator[list[tuple[bytes, bytes]], None]:
+async def file_rows(view: ReadView) -> AsyncGenerator[list[tuple[bytes, bytes]]]:
     """Yield the rows of the bucket, in chunks."""
     scan = view.scan(*ttl_rows(b"", None))
     count = 0

@@ -24,7 +24,7 @@ class Body:
         self._at_end = asyncio.Event()
         self._is_disconnected = False
 
-    async def chunks(self) -> AsyncGenerator[bytes, None]:
+    async def chunks(self) -> AsyncGenerator[bytes]:
         """Yield chunks until the body is complete or the client disconnects."""
         while not self._at_end.is_set():
             message = await self._receive()

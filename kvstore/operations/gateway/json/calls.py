@@ -60,7 +60,7 @@ class JsonCalls:
 
     async def call_stream(
         self, route: Route, first: bytes | None, requests: AsyncIterator[bytes], origin: Origin
-    ) -> AsyncGenerator[bytes, None]:
+    ) -> AsyncGenerator[bytes]:
         """Call a streaming RPC and yield each response as a line of JSON, without the newline. Raises KvError.
 
         `first` is the request that the caller has already taken from `requests`, or None if there was none.
@@ -70,7 +70,7 @@ class JsonCalls:
                 yield await self._converter.document(route.response, encoded, envelope="result", is_reserved=True)
                 del encoded  # an idle stream must not keep its last response
 
-    async def requests(self, route: Route, chunks: AsyncIterator[bytes]) -> AsyncGenerator[bytes, None]:
+    async def requests(self, route: Route, chunks: AsyncIterator[bytes]) -> AsyncGenerator[bytes]:
         """Yield the encoded requests of a stream. For an RPC with a single request, an empty body is an empty request.
 
         Raises KvError if a request is invalid.

@@ -97,7 +97,7 @@ def parse(kind: type[M], document: bytes, is_strict: bool = False, ops_max: int 
     except (ParseError, ValueError) as error:
         reason = " ".join(str(error).split())
         raise MappingError(f"json: {reason[:300]}") from None
-    except (RecursionError, MemoryError):
+    except RecursionError, MemoryError:
         raise MappingError(_TOO_DEEP) from None
     return message
 

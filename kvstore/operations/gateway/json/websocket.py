@@ -60,13 +60,13 @@ class WebSocketCall:
         except KvError as error:
             await self._send_text(stream_error_document(error))
 
-    async def _read(self, chunks: "asyncio.Queue[bytes]") -> None:
+    async def _read(self, chunks: asyncio.Queue[bytes]) -> None:
         """Queue incoming messages until the client disconnects."""
         with suppress(Disconnected):
             async for chunk in self._chunks():
                 await chunks.put(chunk)
 
-    async def _chunks(self) -> AsyncGenerator[bytes, None]:
+    async def _chunks(self) -> AsyncGenerator[bytes]:
         while True:
             message = await self._receive()
             if message["type"] == "websocket.disconnect":
@@ -92,6 +92,6 @@ def _negotiate(offered: list[str]) -> tuple[str | None, str]:
             return None, ""
 
 
-async def _dequeued(chunks: "asyncio.Queue[bytes]") -> AsyncIterator[bytes]:
+async def _dequeued(chunks: asyncio.Queue[bytes]) -> AsyncIterator[bytes]:
     while True:
         yield await chunks.get()

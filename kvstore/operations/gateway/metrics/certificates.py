@@ -49,18 +49,18 @@ def valid_until(config: ServerConfig) -> dict[tuple[str], float]:
     return expiries
 
 
-def _expiry(certificate: "Certificate") -> float:
+def _expiry(certificate: Certificate) -> float:
     return certificate.not_valid_after_utc.timestamp()
 
 
-def _read_certificates(path: Path | None) -> list["Certificate"]:
+def _read_certificates(path: Path | None) -> list[Certificate]:
     try:
         return read_certificates(path) if path else []
     except OSError:
         return []
 
 
-def _without_renewed(certificates: list["Certificate"]) -> list["Certificate"]:
+def _without_renewed(certificates: list[Certificate]) -> list[Certificate]:
     """Keep only the longest-lasting certificate of a CA that was renewed with the same name and key."""
     from cryptography.exceptions import UnsupportedAlgorithm
     from cryptography.x509 import SubjectKeyIdentifier
@@ -70,6 +70,6 @@ def _without_renewed(certificates: list["Certificate"]) -> list["Certificate"]:
         for certificate in sorted(certificates, key=_expiry):
             key_id = SubjectKeyIdentifier.from_public_key(certificate.public_key())
             newest[certificate.subject, key_id] = certificate
-    except (ValueError, UnsupportedAlgorithm):
+    except ValueError, UnsupportedAlgorithm:
         return certificates
     return list(newest.values())

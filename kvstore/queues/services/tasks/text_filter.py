@@ -47,7 +47,7 @@ def contains(task: Task, restart_payload: bytes, text: str, *, whole: bool = Fal
 
 
 @lru_cache(maxsize=64)
-def _query(text: str, whole: bool) -> "_Query":
+def _query(text: str, whole: bool) -> _Query:
     return _Query(text, whole)
 
 

@@ -56,7 +56,7 @@ class DispatcherRegistry:
         self.read_slots = asyncio.Semaphore(READS_MAX)
 
     @contextmanager
-    def waiting(self, queue_name: str, dispatcher: "Dispatcher") -> Iterator[None]:
+    def waiting(self, queue_name: str, dispatcher: Dispatcher) -> Iterator[None]:
         """List a dispatcher among those that are woken when their queues change."""
         self.waiting_for_room[queue_name] = dispatcher
         try:

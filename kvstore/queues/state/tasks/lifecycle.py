@@ -120,14 +120,14 @@ class Lifecycle(TaskStore):
     def finish(
         self,
         delivery: Delivery,
-        state: "TaskState.ValueType",
+        state: TaskState.ValueType,
         now: int,
         *,
         result: bytes = b"",
         error: str = "",
         unread_signals: int = 0,
         is_replaced: bool = False,
-    ) -> "TaskState.ValueType":
+    ) -> TaskState.ValueType:
         """Finish a task that has left the ledger: store its outcome, and notify whatever depends on it.
 
         Returns `state`, for callers that end by reporting the task's new state.

@@ -40,7 +40,7 @@ def failure_bytes(task: Task) -> int:
     return 0
 
 
-def keep_ms(task: Task | TaskDelivery, state: "TaskState.ValueType") -> int:
+def keep_ms(task: Task | TaskDelivery, state: TaskState.ValueType) -> int:
     """Return how long a finished task is kept."""
     if task.keep_ms:
         return task.keep_ms

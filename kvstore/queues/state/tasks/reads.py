@@ -138,7 +138,7 @@ def read_status(store: EngineReader, id_: str, offset: int | None = None) -> Tas
 
 
 def list_tasks(
-    store: EngineReader, after: str, count: int, prefix: str = "", state: "TaskState.ValueType" = TaskState.UNKNOWN
+    store: EngineReader, after: str, count: int, prefix: str = "", state: TaskState.ValueType = TaskState.UNKNOWN
 ) -> list[TaskStatus]:
     """Return the next tasks in id order: at most `count`, and about PAGE_BYTES. The list is empty only at the end.
 

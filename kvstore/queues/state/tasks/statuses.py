@@ -77,7 +77,7 @@ def _active_status(task: Task, delivery: Delivery, clock_offset: int) -> TaskSta
     )
 
 
-def _active_state(delivery: Delivery) -> "TaskState.ValueType":
+def _active_state(delivery: Delivery) -> TaskState.ValueType:
     if is_running(delivery):
         return TaskState.RUNNING
     if delivery.is_behind:  # it waits for an earlier task with its ordering key

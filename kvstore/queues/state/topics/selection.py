@@ -7,7 +7,7 @@ from kvstore.store.state.mvcc.encoding import is_delete
 from kvstore.store.state.mvcc.history.records import Records
 
 
-def is_of_kind(kind: "Change.Kind.ValueType", event: bytes) -> bool:
+def is_of_kind(kind: Change.Kind.ValueType, event: bytes) -> bool:
     if kind == Change.ANY:
         return True
     wants_deletes = kind == Change.DELETE

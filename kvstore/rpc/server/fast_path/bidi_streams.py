@@ -43,7 +43,7 @@ class FastPathStream(FastPathRpc):
         "_stream_id",
     )
 
-    def __init__(self, method: "StreamMethod", session: ServerSession, stream_id: int, head: RequestHead) -> None:
+    def __init__(self, method: StreamMethod, session: ServerSession, stream_id: int, head: RequestHead) -> None:
         self._session = session  # None once the stream is closed
         self._counts = method.counts
         self._stream_id = stream_id

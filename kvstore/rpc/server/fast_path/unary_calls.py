@@ -59,7 +59,7 @@ class UnaryCall(FastPathRpc):
         "request",
     )
 
-    def __init__(self, method: "UnaryMethod", session: ServerSession, stream_id: int, head: RequestHead) -> None:
+    def __init__(self, method: UnaryMethod, session: ServerSession, stream_id: int, head: RequestHead) -> None:
         self._method = method
         self._connection = session  # so that a call which has ended can still be logged with its caller
         self._session = session  # None once the call is answered or cancelled
@@ -143,7 +143,7 @@ class UnaryCall(FastPathRpc):
             self._cancelled = True
             self._send_error(error)
 
-    def is_awaiting_response(self, method: "UnaryMethod") -> bool:
+    def is_awaiting_response(self, method: UnaryMethod) -> bool:
         return self._method is method and self._session is not None and self._is_batched
 
     def expire(self) -> None:

@@ -40,7 +40,7 @@ class HandlerStream(ServerStream):
         *,
         handler: Any,
         message_bytes_max: int,
-        serve: Callable[["HandlerStream"], Coroutine[Any, Any, None]],
+        serve: Callable[[HandlerStream], Coroutine[Any, Any, None]],
     ) -> None:
         shared = session.shared
         unread_bytes_max = shared.options.stream_unread_bytes_max

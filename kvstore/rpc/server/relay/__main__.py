@@ -31,7 +31,7 @@ REPORT_BYTES: Final = link.UNWRITTEN_BYTES_MAX // 8  # written bytes are reporte
 class Client(asyncio.Protocol):
     """A client's connection, whose bytes are forwarded to the member and back."""
 
-    def __init__(self, member: "MemberLink", port_index: int, admission: Admission | None) -> None:
+    def __init__(self, member: MemberLink, port_index: int, admission: Admission | None) -> None:
         self.transport: asyncio.Transport
         self.is_reading = True  # the member has not paused reading
         self.liveness = TcpLiveness()

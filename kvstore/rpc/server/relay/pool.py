@@ -147,7 +147,7 @@ class Relays:
             code = await asyncio.to_thread(_reap, process)
         return code
 
-    def _spawn(self, link: socket.socket) -> "subprocess.Popen[bytes]":
+    def _spawn(self, link: socket.socket) -> subprocess.Popen[bytes]:
         ports = [(port.listening.fileno(), port.tls) for port in self._ports]
         process = subprocess.Popen(
             [sys.executable, "-P", "-m", "kvstore.rpc.server.relay"],
@@ -163,7 +163,7 @@ class Relays:
         return process
 
 
-def _reap(process: "subprocess.Popen[bytes]") -> int:
+def _reap(process: subprocess.Popen[bytes]) -> int:
     with suppress(subprocess.TimeoutExpired):
         return process.wait(EXIT_SECONDS)
     process.kill()

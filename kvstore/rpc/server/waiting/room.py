@@ -100,7 +100,7 @@ class WaitingRoom:
         self._overloaded_by: Source | None = None
         self._reported_until = 0.0
 
-    def lane(self, name: str, handler: CallHandler = wake, *, calls_max: int | None = None) -> "Lane":
+    def lane(self, name: str, handler: CallHandler = wake, *, calls_max: int | None = None) -> Lane:
         """Return the lane of this name, which the first call creates. Without a handler, use it with `turn`."""
         if name not in self.lanes:
             group = self._writes
@@ -226,7 +226,7 @@ class WaitingRoom:
 class Lane:
     """The calls of one method, on their way to its handler."""
 
-    def __init__(self, room: WaitingRoom, group: "LaneGroup", name: str, handler: CallHandler, window: Window) -> None:
+    def __init__(self, room: WaitingRoom, group: LaneGroup, name: str, handler: CallHandler, window: Window) -> None:
         self.window = window
         self.group = group
         self.users: Turns[Turns[LineHead]] = Turns(lambda: Turns(lambda: LineHead(name)))

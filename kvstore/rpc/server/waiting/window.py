@@ -65,7 +65,7 @@ class Window:
         """Return the time that a call must have left to be worth a place. Below saturation, every call may try."""
         return NEEDED_FACTOR * self._batch_seconds if self.was_busy(now - VALID_SECONDS) else 0.0
 
-    def enter(self, calls: int, weight: int, now: float) -> "Place":
+    def enter(self, calls: int, weight: int, now: float) -> Place:
         """Count a batch of calls as in progress."""
         call_weight = weight // calls
         place = Place(self, calls, call_weight, now, self.clocks.computed(), self._entered - self.used)
@@ -74,7 +74,7 @@ class Window:
         self.used += calls * call_weight
         return place
 
-    def measure(self, place: "Place", now: float) -> None:
+    def measure(self, place: Place, now: float) -> None:
         """Resize the window by the time that a finished batch has taken."""
         del self._places[place]
         self._batch_seconds = now - place.since

@@ -67,7 +67,7 @@ async def _fetch_from(ask: Ask, source: int, request: bytes, begin: BeginArrival
     try:
         with meter(source):
             await _receive(Transfer(ask, source, frozen_copy.number, header.files), header, begin)
-    except (SnapshotFailed, OSError, DecodeError, MalformedMessage):
+    except SnapshotFailed, OSError, DecodeError, MalformedMessage:
         # Not after a KvError: the source may be gone, or have restarted and given the number to another frozen copy.
         await _release_copy(ask, source, frozen_copy.number, failed=True)
         raise

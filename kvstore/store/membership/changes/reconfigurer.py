@@ -109,7 +109,7 @@ class Reconfigurer:
         await self.commit(change, removed=(member,))
         log.info("removed a member", member=f"{member:x}")
 
-    def detach(self, change: Coroutine[Any, Any, Any]) -> "asyncio.Task[Any]":
+    def detach(self, change: Coroutine[Any, Any, Any]) -> asyncio.Task[Any]:
         """Run a change as a task that outlives its caller. The next change waits for that task."""
         self._detached = asyncio.get_running_loop().create_task(change)
         self._detached.add_done_callback(_log_failure)
@@ -121,7 +121,7 @@ class Reconfigurer:
             await asyncio.gather(self._detached, return_exceptions=True)
 
 
-def _log_failure(task: "asyncio.Task[Any]") -> None:
+def _log_failure(task: asyncio.Task[Any]) -> None:
     """Log the failure of a detached change, whose caller may be gone."""
     if not task.cancelled() and task.exception() is not None:
         log.warning("could not complete a membership change", reason=str(task.exception()))

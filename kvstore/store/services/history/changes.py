@@ -34,7 +34,7 @@ CHECKED_CHANGES_MAX: Final = 10_000  # bounds the check of the beginning, so tha
 
 async def read_changes(
     replica: Replica, request: pb.ReadHistoryRequest, readable_ranges: list[Bounds]
-) -> AsyncGenerator[pb.ReadHistoryResponse, None]:
+) -> AsyncGenerator[pb.ReadHistoryResponse]:
     """Stream the changes between two revisions or times. If a bound is given in both forms, the tighter counts."""
     store = replica.store
     header = replica.header_message(store.current_revision)
@@ -80,7 +80,7 @@ async def read_changes(
 
 async def _read(
     store: MvccStore, request: pb.ReadHistoryRequest, key_ranges: list[Bounds], is_from_beginning: bool
-) -> AsyncGenerator[tuple[list[pb.Change], str], None]:
+) -> AsyncGenerator[tuple[list[pb.Change], str]]:
     """Yield each list of changes with a warning, which is "" except where the oldest changes are missing."""
     must_check = is_from_beginning
     changes_max = CHECKED_CHANGES_MAX if request.limit else math.inf
@@ -104,7 +104,7 @@ async def _read(
 
 async def follow_changes(
     replica: Replica, request: pb.FollowRequest, readable_ranges: list[Bounds]
-) -> AsyncGenerator[pb.FollowResponse, None]:
+) -> AsyncGenerator[pb.FollowResponse]:
     """Stream the changes from a revision or a time on, until cancelled."""
     store = replica.store
     restore_warning = snapshot_warning(store, request.from_revision, request.from_time, request.user)

@@ -22,7 +22,7 @@ _OPEN_END: Final = b"\0"
 
 async def follow(
     hub: WatchHub, request: FollowRequest, parts: Sequence[Bounds] | None = None
-) -> AsyncGenerator[FollowResponse, None]:
+) -> AsyncGenerator[FollowResponse]:
     """Stream changes until cancelled. The request's time is ignored. Raises KvError for an empty range.
 
     parts: the sub-ranges of the request's range that the user may read, or None for the whole range.
@@ -49,7 +49,7 @@ async def follow(
 
 async def _catch_up(
     hub: WatchHub, request: FollowRequest, parts: Sequence[Bounds] | None, existing: Span
-) -> AsyncGenerator[FollowResponse, None]:
+) -> AsyncGenerator[FollowResponse]:
     if not existing.is_empty:
         async for response in _read_span(hub, request, parts, existing):
             yield response
@@ -70,7 +70,7 @@ def _range_to_watch(request: FollowRequest, parts: Sequence[Bounds] | None) -> t
 
 async def _read_span(
     hub: WatchHub, request: FollowRequest, parts: Sequence[Bounds] | None, span: Span
-) -> AsyncGenerator[FollowResponse, None]:
+) -> AsyncGenerator[FollowResponse]:
     """Yield the changes of these revisions. There is always at least one response, which reports the progress."""
     history_request = ReadHistoryRequest(
         key=request.key,

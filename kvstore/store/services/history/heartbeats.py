@@ -13,7 +13,7 @@ T = TypeVar("T")
 HEARTBEAT_SECONDS: Final = 1.0  # maximum time between two responses of a stream
 
 
-async def with_heartbeats(source: AsyncGenerator[T, None]) -> AsyncGenerator[T | None, None]:
+async def with_heartbeats(source: AsyncGenerator[T]) -> AsyncGenerator[T | None]:
     """Yield the items of `source`, and None whenever `source` has been silent for HEARTBEAT_SECONDS."""
     next_item: asyncio.Task[T | None] | None = None
     try:
@@ -37,13 +37,11 @@ async def _finishes_within(task: asyncio.Task[T], seconds: float) -> bool:
     return bool(finished)
 
 
-async def _next_or_none(source: AsyncGenerator[T, None]) -> T | None:
+async def _next_or_none(source: AsyncGenerator[T]) -> T | None:
     return await anext(source, None)
 
 
-async def limited_with_heartbeats(
-    source: AsyncGenerator[list[T], None], limit: int
-) -> AsyncGenerator[tuple[list[T], bool], None]:
+async def limited_with_heartbeats(source: AsyncGenerator[list[T]], limit: int) -> AsyncGenerator[tuple[list[T], bool]]:
     """Yield (items, is_truncated) for each batch, stopping after `limit` items in total (0: no limit).
 
     An empty batch is a heartbeat.

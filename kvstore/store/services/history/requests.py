@@ -31,12 +31,12 @@ Response = TypeVar("Response")
 
 
 async def authorized_stream(
-    query: Callable[[Replica, Request, list[Bounds]], AsyncGenerator[Response, None]],
+    query: Callable[[Replica, Request, list[Bounds]], AsyncGenerator[Response]],
     replica: Replica,
     auth: Auth,
     request: Request,
     context: Any,
-) -> AsyncGenerator[Response, None]:
+) -> AsyncGenerator[Response]:
     """Yield the responses of `query` for the readable parts. Raises KvError, also if those parts change meanwhile."""
     login = Login(auth, ContextCaller(context))
     _validate(request)

@@ -27,7 +27,7 @@ class Span(NamedTuple):
     last: int
 
     @staticmethod
-    def progress(revision: int) -> "Span":
+    def progress(revision: int) -> Span:
         """Return an empty span, which says that there is nothing more to read up to this revision."""
         return Span(revision + 1, revision)
 
@@ -36,7 +36,7 @@ class Span(NamedTuple):
         return self.first > self.last
 
 
-async def new_spans(hub: WatchHub, key: bytes, range_end: bytes, first: int) -> AsyncGenerator[Span, None]:
+async def new_spans(hub: WatchHub, key: bytes, range_end: bytes, first: int) -> AsyncGenerator[Span]:
     """Yield the spans in which a range may have changed, from revision `first` on, until cancelled.
 
     The first span covers all existing revisions. Raises KvError if the key range is empty.
@@ -52,7 +52,7 @@ async def new_spans(hub: WatchHub, key: bytes, range_end: bytes, first: int) -> 
                 covered = span.last
 
 
-async def _watch_spans(hub: WatchHub, key: bytes, range_end: bytes, first: int) -> AsyncGenerator[Span, None]:
+async def _watch_spans(hub: WatchHub, key: bytes, range_end: bytes, first: int) -> AsyncGenerator[Span]:
     """Yield the spans that a watch reports, until the watch is cancelled by a compaction or for lack of memory."""
     request = WatchCreateRequest(
         key=key, range_end=range_end, start_revision=first, progress_notify=True, compaction_progress=True
@@ -77,7 +77,7 @@ async def _watch_spans(hub: WatchHub, key: bytes, range_end: bytes, first: int) 
         mailbox.close()
 
 
-async def _next_report(stream: WatchStream, mailbox: "Mailbox") -> Span | None:
+async def _next_report(stream: WatchStream, mailbox: Mailbox) -> Span | None:
     """Return the span of the watch's next events or progress notification, or None if the watch is cancelled.
 
     The response itself is freed on return, since thousands of paused readers must not each hold its values.

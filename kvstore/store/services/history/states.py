@@ -36,7 +36,7 @@ _KVS_TAG: Final = b"\x22"  # the protobuf tag of StateAtResponse.kvs
 
 async def read_state(
     replica: Replica, request: pb.StateAtRequest, parts: list[Bounds]
-) -> AsyncGenerator[pb.StateAtResponse, None]:
+) -> AsyncGenerator[pb.StateAtResponse]:
     """Stream the keys as they were at a revision or a time."""
     store = replica.store
     revision = _resolve_revision(store, parts, request.revision, request.time)
@@ -58,9 +58,7 @@ async def read_state(
             yield response
 
 
-async def read_diff(
-    replica: Replica, request: pb.DiffRequest, parts: list[Bounds]
-) -> AsyncGenerator[pb.DiffResponse, None]:
+async def read_diff(replica: Replica, request: pb.DiffRequest, parts: list[Bounds]) -> AsyncGenerator[pb.DiffResponse]:
     """Stream the keys that differ between two revisions or times. The `from` side may be the later one."""
     if not request.from_revision and not request.from_time:
         raise invalid_argument("a diff needs from_revision or from_time")
@@ -120,7 +118,7 @@ def _with_ttl(store: MvccStore, encoded: bytes | None, revision: int, time: int)
     return kv, ttl_at(store, kv, revision, time)
 
 
-async def _chain(sources: Iterable[AsyncGenerator[T, None]]) -> AsyncGenerator[T, None]:
+async def _chain(sources: Iterable[AsyncGenerator[T]]) -> AsyncGenerator[T]:
     for source in sources:
         async with aclosing(source):
             async for item in source:

@@ -64,7 +64,7 @@ class MemberRecord:
         )
 
     @staticmethod
-    def of(message: rpc_pb2.Member, instance: int = 0) -> "MemberRecord":
+    def of(message: rpc_pb2.Member, instance: int = 0) -> MemberRecord:
         return MemberRecord(
             id=message.ID,
             name=message.name,

@@ -40,7 +40,7 @@ async def hash_kv(reader: Reader, revision: int) -> tuple[int, int, int]:
         ]
         while readable:
             events = first_events(reader, readable[:_EVENTS_MAX])
-            checksum = crc32(b"".join(map(add, readable, events)), checksum)
+            checksum = crc32(b"".join(map(add, readable, events, strict=False)), checksum)
             del readable[: len(events)]
             await budget.pause_if_spent()
         await budget.pause_if_spent()

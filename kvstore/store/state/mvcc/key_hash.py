@@ -43,7 +43,7 @@ class KeyHash(NamedTuple):
 
 async def hash_keys(
     view: ReadView, low: bytes, high: bytes, compact_revision: int, revision: int
-) -> AsyncGenerator[KeyHash, None]:
+) -> AsyncGenerator[KeyHash]:
     """Yield the hash of each key in [low, high), in order. `high` is b"" for no bound. Uses at most half a core.
 
     Raises FUTURE_REVISION, or COMPACTED if this member has compacted beyond `compact_revision`.

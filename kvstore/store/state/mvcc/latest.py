@@ -29,7 +29,7 @@ class StaleRange(NamedTuple):
     low: bytes
     high: bytes
 
-    def union(self, other: "StaleRange") -> "StaleRange":
+    def union(self, other: StaleRange) -> StaleRange:
         return StaleRange(min(self.low, other.low), max(self.high, other.high))
 
     def overlaps(self, low: bytes, high: bytes) -> bool:

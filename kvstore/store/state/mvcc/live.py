@@ -55,13 +55,13 @@ class LiveBytes(NamedTuple):
     def total(self) -> int:
         return self.base_keys + self.written - self.base_written
 
-    def compacted(self, mark: SizeMark) -> "LiveBytes":
+    def compacted(self, mark: SizeMark) -> LiveBytes:
         """Return the sizes after a compaction to the revision of `mark`. The base never moves back."""
         if mark == NO_MARK or mark.written_bytes < self.base_written:
             return self
         return self._replace(base_keys=mark.key_bytes, base_written=mark.written_bytes)
 
-    def put(self, batch: WriteBatch, before: "LiveBytes", revision: int) -> None:
+    def put(self, batch: WriteBatch, before: LiveBytes, revision: int) -> None:
         """Add these sizes to the batch that commits `revision`. Also store a size mark for every MARK_BYTES written."""
         batch.put(schema.META_LIVE, _LIVE.pack(*self))
         if self.written // MARK_BYTES > before.written // MARK_BYTES:

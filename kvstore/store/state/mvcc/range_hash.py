@@ -56,14 +56,14 @@ class _RangeHasher:
 
 def hash_ranges(
     view: ReadView, low: bytes, ends: list[bytes], compact_revision: int, revision: int
-) -> AsyncGenerator[RangeHash, None]:
+) -> AsyncGenerator[RangeHash]:
     """Hash consecutive ranges, starting at `low`. `ends` lists their exclusive ends; if empty, split by size."""
     if ends:
         return _split_at_ends(hash_keys(view, low, ends[-1], compact_revision, revision), ends)
     return _split_by_size(hash_keys(view, low, _NO_END, compact_revision, revision))
 
 
-async def _split_by_size(key_hashes: AsyncGenerator[KeyHash, None]) -> AsyncGenerator[RangeHash, None]:
+async def _split_by_size(key_hashes: AsyncGenerator[KeyHash]) -> AsyncGenerator[RangeHash]:
     hasher = _RangeHasher()
     async for key_hash in key_hashes:
         hasher.add(key_hash)
@@ -73,9 +73,7 @@ async def _split_by_size(key_hashes: AsyncGenerator[KeyHash, None]) -> AsyncGene
     yield hasher.result(_NO_END)
 
 
-async def _split_at_ends(
-    key_hashes: AsyncGenerator[KeyHash, None], ends: list[bytes]
-) -> AsyncGenerator[RangeHash, None]:
+async def _split_at_ends(key_hashes: AsyncGenerator[KeyHash], ends: list[bytes]) -> AsyncGenerator[RangeHash]:
     key_hash = await anext(key_hashes, None)
     for end in ends:
         hasher = _RangeHasher()

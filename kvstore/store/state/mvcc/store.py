@@ -124,7 +124,7 @@ class MvccStore(ViewedStore):
         self._load()
 
     @classmethod
-    def open(cls, path: Path, options: StoreOptions | None = None) -> "MvccStore":
+    def open(cls, path: Path, options: StoreOptions | None = None) -> MvccStore:
         """Open or create the store. Raises StoreError."""
         options = options or StoreOptions()
         engine = options.engine(path)
@@ -275,7 +275,7 @@ class MvccStore(ViewedStore):
         await self.engine.flush()
         return index
 
-    def swap(self, other: "MvccStore") -> Engine:
+    def swap(self, other: MvccStore) -> Engine:
         """Take over the state of `other`, which must be newer and must not be used again. Returns the old engine.
 
         All users of this store see the new state from their next call on. Open views and scans continue in the old

@@ -166,7 +166,7 @@ class ReadView(EngineReader):
     def close(self) -> None:
         self._iterator = None
 
-    def __enter__(self) -> "ReadView":
+    def __enter__(self) -> ReadView:
         return self
 
     def __exit__(self, *_: object) -> None:

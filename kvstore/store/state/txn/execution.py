@@ -89,7 +89,7 @@ async def read_range(reader: Reader, request: RangeRequest, meter: Meter) -> Ran
 class _DeletedKeys:
     """Counts the unexpired keys that a range delete removes, and collects them if the response returns them."""
 
-    def __init__(self, execution: "Execution", group: WriteGroup, returns_prev: bool) -> None:
+    def __init__(self, execution: Execution, group: WriteGroup, returns_prev: bool) -> None:
         self._execution = execution
         self._group = group
         self._returns_prev = returns_prev

@@ -133,10 +133,10 @@ class Actions:
                     request.started_at = request.task.get_loop().time()
         return taken
 
-    def start(self, action: Action, lane: Lane, context: Context) -> "asyncio.Task[object]":
+    def start(self, action: Action, lane: Lane, context: Context) -> asyncio.Task[object]:
         """Run an action as a task, which is in `lane.running` until it ends."""
 
-        def finished(task: "asyncio.Task[object]") -> None:
+        def finished(task: asyncio.Task[object]) -> None:
             lane.running.discard(task)
             if not task.cancelled():
                 self._on_end(task.exception())

@@ -52,7 +52,7 @@ async def record_steps(journal: Journal, entries: Iterable[JournalEntry]) -> Non
         try:
             async with asyncio.timeout(RECORD_SECONDS):
                 await journal.write(entry)
-        except (TimeoutError, RunStopped, ClientError):
+        except TimeoutError, RunStopped, ClientError:
             log.warning("could not record an interrupted step", task=journal.store.id, step=entry.name)
 
     await asyncio.gather(*map(record, entries))

@@ -23,7 +23,7 @@ class Stamp(NamedTuple):
     is_handling_error: int = 0  # 1 if the operation was called while an exception was being handled
 
     @staticmethod
-    def of(entry: JournalEntry) -> "Stamp":
+    def of(entry: JournalEntry) -> Stamp:
         """Return the entry's stamp, which is all zeros if it has none. Any further numbers are ignored."""
         return Stamp(*stamp_numbers(entry)[: len(Stamp._fields)])
 

@@ -48,7 +48,7 @@ class StepCall:
 
     run: Run
     operation: Operation  # identifies this call in the journal
-    function: "partial[Any]"  # with its arguments
+    function: partial[Any]  # with its arguments
     signature: Signature
     template: Task  # the parsed options that steps share with tasks
     options: Mapping[str, Any]  # the `StepOptions`

@@ -14,7 +14,7 @@ from kvstore.tasks.workflows.threads import call_in_thread
 
 
 async def call_step_function(
-    run: Run, function: "partial[Any]", attempt: Attempt, timeout_ms: int, grace: float | None
+    run: Run, function: partial[Any], attempt: Attempt, timeout_ms: int, grace: float | None
 ) -> Any:
     """Return the function's result. In the function, `current()` returns `attempt`. A timeout of 0 means no limit.
 
@@ -26,7 +26,7 @@ async def call_step_function(
     longest_wait = math.inf if grace is None else grace
     interrupted_thread: asyncio.Future[Any] | None = None
 
-    def cancel_thread(ended: "asyncio.Future[Any]") -> bool:
+    def cancel_thread(ended: asyncio.Future[Any]) -> bool:
         """Tell the function's thread that it is cancelled, and return whether to wait for its end."""
         nonlocal interrupted_thread
         interrupted_thread = ended
@@ -67,7 +67,7 @@ def _seconds_left(limit: asyncio.Timeout | None) -> float:
     return math.inf if deadline is None else deadline - asyncio.get_running_loop().time()
 
 
-def _give_up_after(seconds: float, ended: "asyncio.Future[Any]") -> "asyncio.Future[Any]":
+def _give_up_after(seconds: float, ended: asyncio.Future[Any]) -> asyncio.Future[Any]:
     """Return a future that is done when `ended` is, or after this time."""
     wait = asyncio.shield(ended)
     if seconds < math.inf:

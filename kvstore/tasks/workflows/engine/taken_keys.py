@@ -57,7 +57,7 @@ def _wait_for_note(run: Run, step_key: str, host: asyncio.AbstractEventLoop) -> 
             pass
 
 
-def _start_note(run: Run, step_key: str) -> "asyncio.Task[object] | None":
+def _start_note(run: Run, step_key: str) -> asyncio.Task[object] | None:
     """Start the write as an action of its own, which an interruption of the step does not cancel."""
     if run.is_closed or step_key not in _unnoted_steps(run):
         return None

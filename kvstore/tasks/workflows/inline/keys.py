@@ -42,7 +42,7 @@ class InlineKeys:
             raise not_simulated("ranges, versions, revisions and leases in conditions")
         return holds(compare, self.values)
 
-    def after(self, txn: AnyTxn, now_ms: int) -> "InlineKeys":
+    def after(self, txn: AnyTxn, now_ms: int) -> InlineKeys:
         """Return a copy with the transaction's writes, so that nothing changes if one of them raises."""
         expiries_ms = {key: expiry for key, expiry in self.expiries_ms.items() if key in self.values}
         changed = InlineKeys(dict(self.values), expiries_ms)

@@ -37,7 +37,7 @@ class Branch(asyncio.Task[Any]):
         self,
         coroutine: Coroutine[Any, Any, Any],
         loop: asyncio.AbstractEventLoop,
-        branches: "Branches",
+        branches: Branches,
         name: str | None,
         context: Context | None,
     ) -> None:
@@ -218,7 +218,7 @@ class Branches:
         parameters = code.co_varnames[: code.co_argcount + code.co_kwonlyargcount]
         arguments = [values.get(name) for name in parameters]
         identifying = [argument for argument in arguments if type(argument) in (str, int)]
-        if code is asyncio.wait_for.__code__:  # noqa: TID251
+        if code is asyncio.wait_for.__code__:
             return [self._recorded_wait_for_name(parent, identifying) or code.co_name, *identifying]
         return [code.co_name, *identifying]
 

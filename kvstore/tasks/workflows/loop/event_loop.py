@@ -114,10 +114,10 @@ class RunLoop(OrderedLoop):
                 continue
             try:  # noqa: SIM105 -- `suppress` would take three more calls for each callback
                 handle._run()
-            except (SystemExit, KeyboardInterrupt):  # the branch keeps the exception, and only this run ends
+            except SystemExit, KeyboardInterrupt:  # the branch keeps the exception, and only this run ends
                 pass
 
-    def on_host(self, call: Callable[[], Awaitable[Any]]) -> "asyncio.Future[Any]":
+    def on_host(self, call: Callable[[], Awaitable[Any]]) -> asyncio.Future[Any]:
         """Have the host await a call. Such calls are awaited in order, and no entry is delivered in between."""
         future = self.create_future()
         self.host_calls.append(_HostCall(call, future))
@@ -206,7 +206,7 @@ class RunLoop(OrderedLoop):
         if task is not None:
             task.cancel()
 
-    def create_future(self) -> "asyncio.Future[Any]":
+    def create_future(self) -> asyncio.Future[Any]:
         future = _Future(loop=self)
         future.serial = next(self._serials)
         return future
@@ -216,7 +216,7 @@ class RunLoop(OrderedLoop):
             raise TypeError(f"a coroutine was expected, got {coro!r}")
         return Branch(coro, self, self.branches, name, context)
 
-    def run_in_executor(self, executor: Any, func: Callable[..., Any], *args: Any) -> "asyncio.Future[Any]":
+    def run_in_executor(self, executor: Any, func: Callable[..., Any], *args: Any) -> asyncio.Future[Any]:
         self.io_guard.raise_if_forbidden()
         started = self.host.run_in_executor(executor, func, *args)
         return self.on_host(lambda: started)

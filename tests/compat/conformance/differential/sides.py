@@ -71,7 +71,7 @@ class Side:
             names.auth_base = self.ask("AuthStatus", pb.AuthStatusRequest()).authRevision
         return names
 
-    def start(self, step: Step, names: Names) -> "Future[Answer]":
+    def start(self, step: Step, names: Names) -> Future[Answer]:
         """Send the step's request without waiting. An RPC error becomes the future's result instead of being raised."""
         name = "Range" if step.call == "RangeStream" and self._is_reference else step.call  # RangeStream is new in 3.7
         call = self._calls[step.client][name]
@@ -144,7 +144,7 @@ class Side:
 
     def open_watch(
         self, changed: threading.Condition, names: Names, client: int = 0, metadata: Metadata = ()
-    ) -> "WatchSide":
+    ) -> WatchSide:
         return WatchSide(self._calls[client]["Watch"], changed, names, metadata)
 
     def close(self) -> None:

@@ -22,7 +22,7 @@ WAITING = {"Lock", "Campaign", "Observe"}
 @dataclass
 class _Pending:
     step: Step
-    futures: list["Future[Answer]"]
+    futures: list[Future[Answer]]
     prefix: bytes
     revision: int  # the create revision of the call's key on etcd; the call waits for all older keys
     own: KeyValue | None  # that key, as the call has written it
@@ -63,16 +63,14 @@ class Waiting:
             for pair in self._play.sides[0].pairs(pending.prefix)
         )
 
-    def _learn(self, step: Step, future: "Future[Answer]", names: Names) -> None:
+    def _learn(self, step: Step, future: Future[Answer], names: Names) -> None:
         """Record the lease ID of a finished call immediately, because another call's response may contain its key."""
         answer: Any = future.result() if future.done() else None
         key = getattr(answer, "key", b"") or getattr(getattr(answer, "leader", None), "key", b"")
         if key:
             learn_lock(step, key, names)
 
-    def _own(
-        self, side: Side, names: Names, step: Step, future: "Future[Answer]", before: dict[bytes, KeyValue]
-    ) -> int:
+    def _own(self, side: Side, names: Names, step: Step, future: Future[Answer], before: dict[bytes, KeyValue]) -> int:
         """Wait for the call's key and return its create revision. Return 0 if the call finishes first."""
         message: Any = names.sent(step.message)
         known = b"%b/%x" % (message.name, message.lease) if message.lease else b""

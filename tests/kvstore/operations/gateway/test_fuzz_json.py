@@ -49,7 +49,7 @@ class Methods:
         for call in calls:
             call.reply(b"")
 
-    def stream(self, stream: Stream) -> "_Echo":
+    def stream(self, stream: Stream) -> _Echo:
         self.open += 1
         return _Echo(self, stream)
 

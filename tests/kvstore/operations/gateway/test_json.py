@@ -57,7 +57,7 @@ class Methods:
         for call in calls:
             call.reply(pb.PutResponse(header=pb.ResponseHeader(revision=7)).SerializeToString())
 
-    def watch(self, stream: Stream) -> "Echo":
+    def watch(self, stream: Stream) -> Echo:
         self.streams.append(Echo(stream))
         return self.streams[-1]
 

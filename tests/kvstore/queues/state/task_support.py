@@ -59,7 +59,7 @@ class Cluster:
         result = await self.ask(complete=TaskCompleteRequest(id=delivery.task_id, token=delivery.number, **more))
         return TaskCompleteResponse.FromString(result.body) if isinstance(result, AppliedResult) else result
 
-    async def fail(self, delivery: Delivery, **more: object) -> "TaskState.ValueType | KvError":
+    async def fail(self, delivery: Delivery, **more: object) -> TaskState.ValueType | KvError:
         result = await self.ask(fail=TaskFailRequest(id=delivery.task_id, token=delivery.number, error="oh", **more))
         return TaskFailResponse.FromString(result.body).state if isinstance(result, AppliedResult) else result
 

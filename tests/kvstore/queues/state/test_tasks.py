@@ -157,7 +157,7 @@ async def test_retry_resets_the_start_timeout(cluster: Cluster) -> None:
 
 
 async def test_cancel_stops_a_waiting_task_at_once_and_a_running_task_after_its_attempt(cluster: Cluster) -> None:
-    async def cancel(id_: str) -> "TaskState.ValueType":
+    async def cancel(id_: str) -> TaskState.ValueType:
         result = await cluster.ask(cancel=TaskCancelRequest(id=id_))
         assert isinstance(result, AppliedResult)
         return TaskCancelResponse.FromString(result.body).state
@@ -205,7 +205,7 @@ async def test_listing_by_state_returns_few_tasks_of_other_states(cluster: Clust
     await cluster.fail(cluster.assigned[0])
     await cluster.complete(cluster.assigned[1])
 
-    def listed(state: "TaskState.ValueType", after: str = "", count: int = 99) -> list[str]:
+    def listed(state: TaskState.ValueType, after: str = "", count: int = 99) -> list[str]:
         return [found.task.id for found in list_tasks(cluster.state.store, after, count, state=state)]
 
     assert listed(TaskState.RUNNING) == ["02", "04", "05"]

@@ -41,7 +41,7 @@ class Counting:
         self._real = real
         self._visits = visits
 
-    def iter(self, *options: object) -> "Counting":
+    def iter(self, *options: object) -> Counting:
         return Counting(self._real.iter(*options), self._visits)
 
     def __getattr__(self, name: str) -> Any:

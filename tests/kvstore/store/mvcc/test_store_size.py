@@ -43,7 +43,7 @@ async def test_a_compare_and_swap_reads_its_value_once(tmp_path: Path, monkeypat
     get = Mock(wraps=state.store.engine._db_get)
     monkeypatch.setattr(state.store.engine, "_db_get", get)
     requests = [_swap(b"a", a), _swap(b"a", a), _swap(b"b", b + 1), _swap(b"c", c, written=b"a")]
-    answers = list(map(response, requests, await state.apply(*requests)))
+    answers = list(map(response, requests, await state.apply(*requests), strict=False))
     assert [call.args[0][:1] for call in get.call_args_list] == [b"e"] * 3
     assert [answer.succeeded for answer in answers] == [True, False, False, True]
     assert [answer.responses[0].response_range.kvs[0].value for answer in answers[1:3]] == [LARGE + b"new", LARGE]

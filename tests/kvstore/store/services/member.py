@@ -62,7 +62,7 @@ class LocalCalls(LeaderCalls):
 class FakeNode(Node):
     """A fake Raft node. It subclasses Node because compiled code checks the type of a server's node."""
 
-    def __init__(self, server: "FakeServer") -> None:
+    def __init__(self, server: FakeServer) -> None:
         self._server = server
         self.on_fitness = []
         self._fitness = Fitness()
@@ -331,7 +331,7 @@ class RunningMember:
         self.url = ""
         self._implementation = implementation
 
-    async def __aenter__(self) -> "RunningMember":
+    async def __aenter__(self) -> RunningMember:
         self._rpc = make_server(implementation=self._implementation)
         self.local = self._rpc.local
         self._services = register(self._rpc, self.server)

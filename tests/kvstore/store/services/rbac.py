@@ -129,7 +129,7 @@ class Case:
     method: str
     name: str
     needs: Any
-    call: Callable[[Any, Any, "Side"], Awaitable[Any]]
+    call: Callable[[Any, Any, Side], Awaitable[Any]]
     own: Callable[[Caller], bool] = field(default=lambda caller: False)
     unknown: bool = False
     nesting: str = ""
@@ -470,7 +470,7 @@ def lease_cases() -> list[Case]:
 class Touched(tuple):  # type: ignore[type-arg]
     """The key ranges that a request touches indirectly, through the keys attached to a lease."""
 
-    def __new__(cls, *touches: Touch) -> "Touched":
+    def __new__(cls, *touches: Touch) -> Touched:
         return super().__new__(cls, touches)
 
 

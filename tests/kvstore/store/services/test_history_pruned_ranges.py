@@ -67,7 +67,7 @@ async def test_range_that_is_pruned_during_the_read_is_refused(
 ) -> None:
     read_history = changes.read_history
 
-    async def prune_and_read(*arguments: Any) -> AsyncGenerator[Any, None]:
+    async def prune_and_read(*arguments: Any) -> AsyncGenerator[Any]:
         await prune(member, client)
         async for batch in read_history(*arguments):
             yield batch

@@ -52,11 +52,11 @@ class Call:
         self._is_blocked = True
         return self._client.watch(request)
 
-    async def blocked(self) -> "Call":
+    async def blocked(self) -> Call:
         await until(lambda: self._is_blocked)
         return self
 
-    async def abandoned(self) -> "Call":
+    async def abandoned(self) -> Call:
         await self.blocked()
         self.has_lock.cancel()
         await asyncio.wait([self.has_lock])

@@ -75,7 +75,7 @@ def saga(member, text="mail", argument=str, result=str):
     async def order():
         try:
             await (await wf.child(delivery.using(id="delivery"), "home")).result()
-        except (Exception, asyncio.CancelledError):
+        except Exception, asyncio.CancelledError:
             await wf.finish(wf.step(count, "refund"))
             raise
 

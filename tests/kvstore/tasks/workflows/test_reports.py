@@ -307,7 +307,7 @@ async def test_a_child_or_a_failed_step_in_a_handler_is_compensation(app, how, e
             await wf.step(count, "charge")
             await wf.wait_for("go")
             await wf.step(fail, "ship")
-        except (Exception, asyncio.CancelledError):
+        except Exception, asyncio.CancelledError:
             await (wf.finish(compensate()) if how == "finished" else compensate())
             if end == "force":
                 await wf.wait_for("receipt")

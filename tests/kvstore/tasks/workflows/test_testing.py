@@ -46,7 +46,7 @@ def order_of(app):
         try:
             approval = await wf.wait_for("approved", Approval, timeout=DAY)
             await wf.sleep(timedelta(days=30))
-        except (Exception, asyncio.CancelledError):
+        except Exception, asyncio.CancelledError:
             await wf.step(add, "refunded")
             raise
         return approval.on

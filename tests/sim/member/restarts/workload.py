@@ -40,7 +40,7 @@ class Script(NamedTuple):
     episodes: list[Episode]
 
     @classmethod
-    def of(cls, options: Options) -> "Script":
+    def of(cls, options: Options) -> Script:
         """The first episode is drawn before the shape, so that those which need a large cluster are not rare."""
         rng = options.stream("script")
         weighted = [episode for episode in EPISODES for _ in range(episode.weight)]

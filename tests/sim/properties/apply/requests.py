@@ -97,7 +97,7 @@ class Requests:
             for _ in range(rng.choice([0, 0, 1, 1, 2, 3])):
                 self._exaggerate(request)
             return type(request).FromString(request.SerializeToString())
-        except (DecodeError, EncodeError):  # the request is nested too deeply for protobuf
+        except DecodeError, EncodeError:  # the request is nested too deeply for protobuf
             return self.make(descriptor)
 
     def sweep(self, descriptor: Descriptor) -> list[Message]:

@@ -40,7 +40,7 @@ class State:
     auth_revision: int = 0
 
     @classmethod
-    async def read(cls, member: Member) -> "State":
+    async def read(cls, member: Member) -> State:
         keys = await member.call("KV/Range", rpc.RangeRequest(key=b"\0", range_end=b"\0"))
         leases = await member.call("Lease/LeaseLeases", rpc.LeaseLeasesRequest())
         tasks = await member.call("Tasks/List", pb.TaskListRequest(limit=1000))

@@ -23,7 +23,7 @@ class Node:
     kind: str
     label: str  # its path from the root
     seconds: float
-    children: tuple["Node", ...] = ()
+    children: tuple[Node, ...] = ()
 
     def walk(self):
         yield self
@@ -144,7 +144,7 @@ class Interpreter:
     async def catch(self, node):
         try:
             return await self.run(node.children[0])
-        except (Broken, TimeoutError):
+        except Broken, TimeoutError:
             return "caught"
 
     # Several children

@@ -173,5 +173,5 @@ def _ignoring_unreadable() -> Iterator[None]:
         yield
     except Transient:
         raise
-    except (BackupError, ValueError):
+    except BackupError, ValueError:
         pass

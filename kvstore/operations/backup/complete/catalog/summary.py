@@ -56,7 +56,7 @@ class Summary:
     def size(self) -> int:
         return sum([base.size for base in self.bases]) + sum([part.size for part in self.parts])
 
-    def supersedes(self, other: "Summary") -> bool:
+    def supersedes(self, other: Summary) -> bool:
         """Whether this timeline's cluster has taken the place of the other one, as opposed to running beside it.
 
         For example, production is lost and restored, and the new timeline supersedes the old one. A staging cluster
@@ -128,6 +128,6 @@ def table(timelines: Sequence[Summary]) -> str:
 
     lines = []
     for row in rows:
-        cells = map(str.ljust, row, widths)
+        cells = map(str.ljust, row, widths, strict=False)
         lines.append("  " + "  ".join(cells).rstrip())
     return "\n".join(lines)

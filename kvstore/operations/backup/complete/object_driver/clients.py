@@ -33,7 +33,7 @@ class ClientSettings(NamedTuple):
     sends_algorithm_header: bool = False
 
 
-def new_client(url: str, settings: ClientSettings) -> "ObjectStore":
+def new_client(url: str, settings: ClientSettings) -> ObjectStore:
     """Create a client. Raises ValueError if an environment variable is invalid."""
     from obstore.store import from_url
 

@@ -68,7 +68,7 @@ class ObjectDriver:
 
     def _client(
         self, seconds: float, *, retries: int = 0, is_download: bool = False, is_small_put: bool = False
-    ) -> "ObjectStore":
+    ) -> ObjectStore:
         """Return a cached client. The timeout is rounded up to a power of two, so that few clients are needed."""
         settings = ClientSettings(
             timeout=timedelta(seconds=2 ** math.ceil(math.log2(seconds))),

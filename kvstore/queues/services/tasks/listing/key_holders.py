@@ -40,7 +40,7 @@ async def add_key_holders(replica: Replica, tasks: Tasks, call: Call, status: Ta
     status.key_holders.extend(sorted(holders))
 
 
-async def _candidates(replica: Replica, tasks: Tasks, queue: str, key: LedgerKey) -> AsyncGenerator[str, None]:
+async def _candidates(replica: Replica, tasks: Tasks, queue: str, key: LedgerKey) -> AsyncGenerator[str]:
     """Yield the ids of the tasks that may hold the key. The queue's backlog comes last, since it rarely has one."""
     for turn in key.turns:
         if turn.started.first:

@@ -47,7 +47,7 @@ async def visible_schedules(
     return page, False
 
 
-async def _read_schedules(store: MvccStore, after_name: str) -> AsyncGenerator[TaskSchedule, None]:
+async def _read_schedules(store: MvccStore, after_name: str) -> AsyncGenerator[TaskSchedule]:
     """Yield the schedules after this name in order, in the form in which clients see them."""
     cursor = stored_name(after_name, _LAST_QUEUE) if after_name else ""
     budget = store.budget()

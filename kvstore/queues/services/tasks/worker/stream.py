@@ -50,7 +50,7 @@ class WorkerStream:
         replica: Replica,
         tasks: Tasks,
         connection: WorkerConnection,
-        streams: dict[int, "WorkerStream"],
+        streams: dict[int, WorkerStream],
         response_bytes: int,
     ) -> None:
         self._replica = replica

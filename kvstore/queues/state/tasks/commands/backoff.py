@@ -21,7 +21,7 @@ def retry_or_finish(
     *,
     is_final: bool = False,
     delay_ms: int | None = None,
-) -> "TaskState.ValueType":
+) -> TaskState.ValueType:
     """Schedule a retry of a failed attempt, or finish the task. Call `Ledger.unassign` for the attempt first."""
     task = read_options(lifecycle.rows, delivery.task_id)
     if delivery.task.is_cancelled:

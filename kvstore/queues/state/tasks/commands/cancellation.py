@@ -28,7 +28,7 @@ from kvstore.queues.state.tasks.transitions.successors import delete_successor
 from kvstore.queues.state.tasks.transitions.unique_keys import count_stopping, release_unique_key
 
 
-def cancel(lifecycle: Lifecycle, request: TaskCancelRequest, now: int, user: str = "") -> "TaskState.ValueType":
+def cancel(lifecycle: Lifecycle, request: TaskCancelRequest, now: int, user: str = "") -> TaskState.ValueType:
     """Cancel a task, or with `dismiss` delete a finished one. Returns the state to report. Raises KvError."""
     if request.dismiss and lifecycle.level >= levels.TRANSACTIONS:
         return dismiss(lifecycle, request, now)
@@ -57,7 +57,7 @@ def cancel(lifecycle: Lifecycle, request: TaskCancelRequest, now: int, user: str
     return lifecycle.finish(new_delivery(final_task), CANCELLED, now)
 
 
-def _cancel_finished(lifecycle: Lifecycle, id_: str, outcome: TaskEnd, now: int) -> "TaskState.ValueType":
+def _cancel_finished(lifecycle: Lifecycle, id_: str, outcome: TaskEnd, now: int) -> TaskState.ValueType:
     """Delete a subscription's dead letter. Any other finished task stays as it is."""
     if outcome.state == FAILED and is_subscription(read_options(lifecycle.rows, id_).queue):
         delete_task(lifecycle, read_task(lifecycle.rows, id_), outcome, now)
@@ -99,7 +99,7 @@ def _free_unique_key(lifecycle: Lifecycle, delivery: Delivery, now: int) -> None
         release_unique_key(lifecycle, delivery.queue, unique_key, delivery.task_id, now)
 
 
-def _cancel_unfinished(lifecycle: Lifecycle, delivery: Delivery, now: int, *, is_forced: bool) -> "TaskState.ValueType":
+def _cancel_unfinished(lifecycle: Lifecycle, delivery: Delivery, now: int, *, is_forced: bool) -> TaskState.ValueType:
     """Cancel a queued task at once. A task that is running or waits for a predecessor is only marked as cancelled."""
     if not is_running(delivery) and not delivery.is_behind:
         lifecycle.ledger.withdraw(delivery)

@@ -44,7 +44,7 @@ def _refusal(reason: str) -> KvError:
     return KvError(Code.FAILED_PRECONDITION, f"kvstore: the task cannot be deleted, because {reason}")
 
 
-def dismiss(lifecycle: Lifecycle, request: TaskCancelRequest, now: int) -> "TaskState.ValueType":
+def dismiss(lifecycle: Lifecycle, request: TaskCancelRequest, now: int) -> TaskState.ValueType:
     """Delete a finished task, and return the state to report. Raises KvError.
 
     If the request has `if_state`, the task must be in that state. Otherwise it must have failed or been cancelled.

@@ -50,7 +50,7 @@ _OFFER_BACKOFF_MAX_MS: Final = 5000
 
 def end_incomplete_attempt(
     lifecycle: Lifecycle, delivery: Delivery, request: TaskFailRequest, now: int
-) -> "TaskState.ValueType":
+) -> TaskState.ValueType:
     """Fail, cancel, suspend or release a task, as its worker requests. Returns the task's new state."""
     error = request.error[:ERROR_LENGTH_MAX]
     delay_ms: int | None = None  # None leaves the default: the backoff after a failure, and no delay after a release
@@ -89,7 +89,7 @@ def _may_be_refused(lifecycle: Lifecycle, delivery: Delivery) -> bool:
     return journal is not None and journal.records != 0
 
 
-def _refuse(lifecycle: Lifecycle, delivery: Delivery, error: str, now: int) -> "TaskState.ValueType":
+def _refuse(lifecycle: Lifecycle, delivery: Delivery, error: str, now: int) -> TaskState.ValueType:
     """Offer a run to the workers that have not refused it yet. One that is busy or disconnected is waited for."""
     ledger = lifecycle.ledger
     if delivery.holder not in delivery.task.refused_by:
@@ -155,7 +155,7 @@ def _note_unfit(delivery: Delivery, worker_id: int) -> None:
         delivery.task.unfit_for.append(worker_id)
 
 
-def _offer_to_others(lifecycle: Lifecycle, delivery: Delivery, error: str, now: int) -> "TaskState.ValueType":
+def _offer_to_others(lifecycle: Lifecycle, delivery: Delivery, error: str, now: int) -> TaskState.ValueType:
     delivery.attempt -= 1  # the attempt uses up no retry
     set_error(lifecycle, delivery, error)
     lifecycle.ledger.enqueue_refused(delivery, untried_workers(lifecycle.ledger, delivery), now)
@@ -173,7 +173,7 @@ def _record_read_position(lifecycle: Lifecycle, id_: str, journal: JournalHead, 
 
 def _release(
     lifecycle: Lifecycle, delivery: Delivery, error: str, delay_ms: int | None, now: int
-) -> "TaskState.ValueType":
+) -> TaskState.ValueType:
     """Requeue a task that its worker has released. The attempt does not count against the retries."""
     delivery.attempt -= 1
     delivery.due_time = NO_DELAY
@@ -189,7 +189,7 @@ def _release(
 
 def _suspend(
     lifecycle: Lifecycle, delivery: Delivery, suspension: Suspension, last_entry: int, now: int
-) -> "TaskState.ValueType":
+) -> TaskState.ValueType:
     """Delay a workflow run until its wake time, or until its journal grows beyond the entry number `last_entry`."""
     # The run has reached a wait, so its earlier failures and its start timeout no longer count.
     delivery.attempt = 0

@@ -180,7 +180,7 @@ class Queue:
 
     # Workers and limits
 
-    def next_worker(self, workers: "dict[int, Worker]") -> "Worker | None":
+    def next_worker(self, workers: dict[int, Worker]) -> Worker | None:
         """Return the queue's worker that has gone longest without an assignment, among those with spare capacity."""
         free = self.free_workers
         while free:

@@ -37,7 +37,7 @@ class _Summary:
     plain_id_queues: list[str]
 
     @staticmethod
-    def decode(value: bytes | None) -> "_Summary":
+    def decode(value: bytes | None) -> _Summary:
         if not value:
             return _Summary(0, [])
         task_count, *queues = value.decode().split("\0")

@@ -87,7 +87,7 @@ class _DiskUsage(NamedTuple):
     blocks_read: int
     major_faults: int
 
-    def blocks_since(self, earlier: "_DiskUsage") -> int:
+    def blocks_since(self, earlier: _DiskUsage) -> int:
         if self.major_faults != earlier.major_faults:
             return 0  # the blocks may have held program code instead of rows
         return max(self.blocks_read - earlier.blocks_read, 0)

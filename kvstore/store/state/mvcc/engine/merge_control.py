@@ -56,7 +56,7 @@ class MergeHold:
         else:
             loop.run_in_executor(None, self._set_holding, False).add_done_callback(self._finish_resuming)
 
-    def _finish_resuming(self, done: "asyncio.Future[None]") -> None:
+    def _finish_resuming(self, done: asyncio.Future[None]) -> None:
         """Retry if resuming merges has failed, so that files do not pile up until RocksDB delays writes."""
         if done.exception() is None:
             self.is_held = False

@@ -25,7 +25,7 @@ _CHANGES_PER_STEP: Final = 64  # number of changes built between checks of the t
 
 async def read_history(
     reader: EngineReader, request: ReadHistoryRequest, parts: Sequence[Bounds] | None = None
-) -> AsyncGenerator[list[Change], None]:
+) -> AsyncGenerator[list[Change]]:
     """Yield changes in order, in non-empty lists that each fit into a message. The request's times are ignored.
 
     Reading ends at the reader's current revision, even if the request names a later one.

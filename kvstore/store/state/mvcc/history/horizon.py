@@ -35,7 +35,7 @@ class Horizon:
     topics: dict[bytes, int] = field(default_factory=dict, compare=False)
 
     @staticmethod
-    def of(steps: Iterable[tuple[bytes, int]]) -> "Horizon":
+    def of(steps: Iterable[tuple[bytes, int]]) -> Horizon:
         """Build a horizon from (key, revision) steps. Earlier keys get revision 0, and equal neighbours are merged."""
         keys: list[bytes] = []
         revisions: list[int] = []
@@ -47,12 +47,12 @@ class Horizon:
         return Horizon(tuple(keys), tuple(revisions))
 
     @staticmethod
-    def of_prefixes(revisions: Mapping[bytes, int]) -> "Horizon":
+    def of_prefixes(revisions: Mapping[bytes, int]) -> Horizon:
         """Build a horizon in which each key has the revision of its longest prefix. The empty prefix is required."""
         return Horizon.of(prefix_steps(revisions).items())
 
     @staticmethod
-    def of_range(low: bytes, high: bytes | None, revision: int) -> "Horizon":
+    def of_range(low: bytes, high: bytes | None, revision: int) -> Horizon:
         """Build a horizon in which the keys [low, high) have `revision`, and all others have 0."""
         if high is None:
             return Horizon.of([(low, revision)])
@@ -61,7 +61,7 @@ class Horizon:
         return Horizon.of([(low, revision), (high, 0)])
 
     @staticmethod
-    def decode(message: HistoryHorizon, min_revision: int = 0) -> "Horizon":
+    def decode(message: HistoryHorizon, min_revision: int = 0) -> Horizon:
         """Build a horizon from its message. No key gets a revision below `min_revision`."""
         steps = Horizon.of(zip(message.keys, message.revisions, strict=True))
         topics = {topic.prefix: topic.revision for topic in message.topics}
@@ -101,11 +101,11 @@ class Horizon:
         end = bisect_left(self.keys, high)
         return range(first, max(end, first + 1))
 
-    def zip_steps(self, other: "Horizon") -> list[tuple[bytes, int, int]]:
+    def zip_steps(self, other: Horizon) -> list[tuple[bytes, int, int]]:
         """Return the steps of both horizons as (first key, this horizon's revision, the other's revision)."""
         return [(key, self.at(key), other.at(key)) for key in sorted({*self.keys, *other.keys})]
 
-    def raised(self, other: "Horizon") -> "Horizon":
+    def raised(self, other: Horizon) -> Horizon:
         """Return a horizon in which each key and each topic has the later of its two revisions."""
         steps = Horizon.of((key, max(ours, theirs)) for key, ours, theirs in self.zip_steps(other))
         topics = {}
@@ -115,7 +115,7 @@ class Horizon:
                 topics[topic] = start
         return Horizon(steps.keys, steps.revisions, topics)
 
-    def held(self, holds: Sequence[Hold]) -> "Horizon":
+    def held(self, holds: Sequence[Hold]) -> Horizon:
         """Return only the steps, without `topics`, lowered for exactly the keys of `holds`."""
         edges = {edge for _, low, high in holds for edge in (low, high) if edge is not None}
         keys = tuple(sorted({*self.keys, *edges}))
@@ -126,7 +126,7 @@ class Horizon:
                 revisions[step] = min(revisions[step], revision)
         return Horizon.of(zip(keys, revisions, strict=True))
 
-    def capped(self, revision: int) -> "Horizon":
+    def capped(self, revision: int) -> Horizon:
         """Return only the steps, without `topics`, lowered to at most `revision`."""
         return Horizon.of((key, min(ours, revision)) for key, ours in zip(self.keys, self.revisions, strict=True))
 

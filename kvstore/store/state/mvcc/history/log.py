@@ -39,7 +39,7 @@ async def events_of(
     *,
     backwards: bool = False,
     list_events: int = 0,
-) -> AsyncGenerator[list[StoredEvent], None]:
+) -> AsyncGenerator[list[StoredEvent]]:
     """Yield the events on the keys [low, high) whose rows are in [first_row, end_row), in non-empty pages.
 
     Raises KvError if some of them are pruned. But if `first_row` is `event_from(0)`, whatever is retained is read.

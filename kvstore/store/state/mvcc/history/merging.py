@@ -17,7 +17,7 @@ _STREAMS_MAX: Final = 16
 _LIST_BYTES: Final = 1 << 20
 
 Bounds = tuple[bytes, bytes | None]  # the keys [low, high)
-EventStream = AsyncGenerator[list[StoredEvent], None]
+EventStream = AsyncGenerator[list[StoredEvent]]
 _Buffers = dict[EventStream, list[StoredEvent]]  # each stream's events that are read but not yet merged
 
 

@@ -33,7 +33,7 @@ CHANGE_BYTES: Final = 64  # added to the size of each change, for its row keys a
 
 async def retained_change_sizes(
     store: MvccStore, horizon: Horizon, first: int, end: int, budget: Budget
-) -> AsyncGenerator[tuple[int, int], None]:
+) -> AsyncGenerator[tuple[int, int]]:
     """Yield the revision and the size of each change in the revisions [first, end) that `horizon` does not prune."""
     async for rows in walk(store.scan, schema.event_from(first), schema.event_from(end), budget):
         for row, event in rows:

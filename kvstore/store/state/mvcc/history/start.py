@@ -95,7 +95,7 @@ async def start_warning(
 
 async def _oldest_changes(
     store: MvccStore, low: bytes, high: bytes | None, last_revision: int
-) -> AsyncGenerator[tuple[int, list[tuple[bytes, int, int]]], None]:
+) -> AsyncGenerator[tuple[int, list[tuple[bytes, int, int]]]]:
     """Find (key, revision, sub) of each key's oldest stored change, if that is at or before `last_revision`.
 
     Each step yields how many changes it has looked at, and those that it has found.

@@ -43,9 +43,7 @@ async def _open_view(store: MvccStore, low: bytes, high: bytes | None, revision:
     return store.view()
 
 
-async def state_at(
-    store: MvccStore, low: bytes, high: bytes | None, revision: int
-) -> AsyncGenerator[list[bytes], None]:
+async def state_at(store: MvccStore, low: bytes, high: bytes | None, revision: int) -> AsyncGenerator[list[bytes]]:
     """Yield the KeyValues of [low, high) at `revision`, in pages. A page may be empty."""
     ended = False
     while not ended:
@@ -77,7 +75,7 @@ async def _first_kvs(store: MvccStore, low: bytes, high: bytes | None, revision:
 
 async def differences(
     store: MvccStore, low: bytes, high: bytes | None, old_revision: int, new_revision: int
-) -> AsyncGenerator[list[Difference], None]:
+) -> AsyncGenerator[list[Difference]]:
     """Yield, in key order, the keys whose value or existence differs between two revisions."""
     if old_revision <= REVISION_EMPTY:  # all keys are new, even if their changes are pruned
         async for kvs in state_at(store, low, high, new_revision):

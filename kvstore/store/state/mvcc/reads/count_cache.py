@@ -34,14 +34,14 @@ class CountCache:
                 return counts.count(engine, low, high)
         return None
 
-    def begin(self, low: bytes, high: bytes, keys_min: int) -> "CountsBuilder | None":
+    def begin(self, low: bytes, high: bytes, keys_min: int) -> CountsBuilder | None:
         """Return a builder, or None if another one is in use. Fewer than `keys_min` keys will not be cached."""
         if self._builder is not None:
             return None
         self._builder = CountsBuilder(self, low, high, keys_min)
         return self._builder
 
-    def release(self, builder: "CountsBuilder") -> bool:
+    def release(self, builder: CountsBuilder) -> bool:
         """Make way for the next builder. Returns False if `drop` has invalidated this one."""
         if builder is not self._builder:
             return False

@@ -49,7 +49,7 @@ class KeyCounts:
         after = _count_by_scanning(engine, starts[end], high) if end < len(starts) else 0
         return before + between + after
 
-    def parts_outside(self, low: bytes, high: bytes) -> "list[KeyCounts]":
+    def parts_outside(self, low: bytes, high: bytes) -> list[KeyCounts]:
         """Return the cached counts that lie entirely outside [low, high)."""
         if not self.overlaps(low, high):
             return [self]
@@ -62,7 +62,7 @@ class KeyCounts:
             parts.append(self._copy_blocks(first_beyond, len(self._block_starts)))
         return parts
 
-    def _copy_blocks(self, first: int, end: int) -> "KeyCounts":
+    def _copy_blocks(self, first: int, end: int) -> KeyCounts:
         """Return a copy that has only the blocks [first, end)."""
         return KeyCounts(self._block_starts[first:end], self._block_counts[first:end], self._start_of(end))
 

@@ -53,7 +53,7 @@ class CreationOrder:
     def is_worth_keeping(self) -> bool:
         return self.count >= KEYS_MIN and not self.is_too_large
 
-    def copy(self) -> "CreationOrder":
+    def copy(self) -> CreationOrder:
         order = CreationOrder(self.bounds)
         order._sorted = self._sorted.copy()
         order._revisions = self._revisions.copy()

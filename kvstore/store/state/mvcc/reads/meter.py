@@ -87,7 +87,7 @@ class Meter:
     def release(self) -> None:
         self._memory.release()
 
-    def __enter__(self) -> "Meter":
+    def __enter__(self) -> Meter:
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -100,8 +100,8 @@ def _footprint(kvs: list[bytes]) -> int:
 
 
 async def metered(
-    parts: AsyncGenerator[list[T], None], budget: ResponseBudget, size_of: Callable[[T], int]
-) -> AsyncGenerator[list[T], None]:
+    parts: AsyncGenerator[list[T]], budget: ResponseBudget, size_of: Callable[[T], int]
+) -> AsyncGenerator[list[T]]:
     """Yield the parts of a streamed response, reserving memory for each until the next arrives. Raises KvError."""
     memory = Reservation(budget)
     try:

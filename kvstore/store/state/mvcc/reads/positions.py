@@ -59,13 +59,13 @@ class Span:
     def has(self, position: int) -> bool:
         return self.first <= position < self.end
 
-    def before(self, position: int) -> "Span":
+    def before(self, position: int) -> Span:
         """Return the part that is read before `position`."""
         if self.backwards:
             return Span(max(self.first, position + 1), self.end, backwards=True)
         return Span(self.first, min(self.end, position), backwards=False)
 
-    def after(self, position: int) -> "Span":
+    def after(self, position: int) -> Span:
         """Return the part that is read after `position`."""
         if self.backwards:
             return Span(self.first, min(self.end, position), backwards=True)

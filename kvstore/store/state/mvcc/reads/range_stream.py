@@ -52,7 +52,7 @@ class RangeChunk:
 
 async def range_stream(
     store: MvccStore, request: RangeRequest, bytes_max: int, skips_expired: bool = False
-) -> AsyncGenerator[RangeChunk, None]:
+) -> AsyncGenerator[RangeChunk]:
     """Yield a range in chunks. Call `check_range_stream` first. Raises KvError.
 
     bytes_max: the size of a chunk. A single KeyValue that is larger is a chunk by itself.
@@ -84,7 +84,7 @@ class _Listing:
         self._low, self._high = range_bounds(request.key, request.range_end)  # the keys that are not read yet
         self._keys_read = 0
 
-    async def chunks(self) -> AsyncGenerator[RangeChunk, None]:
+    async def chunks(self) -> AsyncGenerator[RangeChunk]:
         keys_max = FIRST_KEYS
         while True:
             chunk = await self._next_chunk(keys_max)
@@ -127,7 +127,7 @@ class _Listing:
         return source
 
 
-async def _stream_whole(store: MvccStore, request: RangeRequest, bytes_max: int) -> AsyncGenerator[RangeChunk, None]:
+async def _stream_whole(store: MvccStore, request: RangeRequest, bytes_max: int) -> AsyncGenerator[RangeChunk]:
     """Read the whole range at once, then yield it in chunks. Unsent chunks may be dropped if memory runs short."""
     with store.view() as view, Meter(store.responses) as meter:
         whole = await range_(view, request, meter)

@@ -48,9 +48,7 @@ class Watcher:
         "watch_id",
     )
 
-    def __init__(
-        self, stream: "StreamState", watch_id: int, request: WatchCreateRequest, current_revision: int
-    ) -> None:
+    def __init__(self, stream: StreamState, watch_id: int, request: WatchCreateRequest, current_revision: int) -> None:
         self.stream = stream
         self.watch_id = watch_id
         self.id_field = wire.id_field(watch_id)  # the encoded id; the rest of a response is shared with others

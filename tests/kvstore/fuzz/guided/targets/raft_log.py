@@ -97,7 +97,7 @@ def check(data: bytes) -> bool:
         json.dumps([shown.summary(image), *shown.entries(image, 0, 1 << 64, True), *shown.records(image, 0, 1 << 64)])
         try:
             state, first, found = _recover(folder)
-        except (Corrupt, UnknownFormat):
+        except Corrupt, UnknownFormat:
             assert [problem for problem in image.problems if "torn at" not in problem]
             return False
         assert (first, found) == (image.first_index, entries)

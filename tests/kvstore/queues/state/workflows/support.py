@@ -148,7 +148,7 @@ class Runs(Cluster):
     async def dead_letter(self, id_: str = "r") -> None:
         await self.fail(self.held(id_), is_final=True)
 
-    async def suspend(self, id_: str = "r", seconds: float | None = None, **more: Any) -> "int | KvError":
+    async def suspend(self, id_: str = "r", seconds: float | None = None, **more: Any) -> int | KvError:
         """Suspend a run that has read its whole journal."""
         until_ms = 0 if seconds is None else self.state.time // MILLISECOND + int(1000 * seconds)
         suspension = {"seen": self.head(id_).last, "until_ms": until_ms, **more}
