@@ -8,12 +8,10 @@ import random
 import time
 from collections.abc import Callable
 from concurrent.futures import Executor, ThreadPoolExecutor
-from typing import TypeVar
 
 from raft.core.ports import Rng
 from raft.standby_thread import StandbyThread
 
-Result = TypeVar("Result")
 Clock = Callable[[], int]
 
 
@@ -43,7 +41,7 @@ class Runtime:
         self._aside: ThreadPoolExecutor | None = None
         self._standby: StandbyThread | None = None
 
-    async def run(self, function: Callable[..., Result], *args: object) -> Result:
+    async def run[Result](self, function: Callable[..., Result], *args: object) -> Result:
         """Run `function` in a thread. Calls run one at a time, unless a multi-threaded executor was passed in."""
         executor = self._executor
         if executor is None:
@@ -61,7 +59,7 @@ class Runtime:
             self._standby = StandbyThread()
         await self._standby.run(function, blocking_seconds)
 
-    async def run_aside(self, function: Callable[..., Result], *args: object) -> Result:
+    async def run_aside[Result](self, function: Callable[..., Result], *args: object) -> Result:
         """Run `function` in a second thread, for snapshot I/O, which is slow and must not delay `run`."""
         executor = self._executor
         if executor is None:

@@ -14,7 +14,7 @@ from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
-from typing import Final, NoReturn, ParamSpec, TypeVar, final
+from typing import Final, NoReturn, final
 
 from kvstore.cli.process import end
 from kvstore.client.durations import InvalidOption
@@ -23,9 +23,6 @@ from kvstore.common.event_loop import allow_open_connections, loop_factory
 from kvstore.tasks import Worker
 from kvstore.tasks.worker.command import run_until_done, run_worker
 from kvstore.tasks.worker.reload import Sources
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 EXIT_SECONDS: Final = 5.0  # how long the exit waits for leftover asyncio tasks and threads
 CALLS_MAX: Final = min(32, (os.cpu_count() or 1) + 4)  # maximum concurrent `to_thread` calls, as in asyncio
@@ -45,10 +42,10 @@ class Threads(ThreadPoolExecutor):
         self._loop = loop
         self._slots = asyncio.Semaphore(CALLS_MAX)
 
-    def submit(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
+    def submit[**P, T](self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
         return asyncio.run_coroutine_threadsafe(self._call(partial(function, *args, **kwargs)), self._loop)
 
-    async def _call(self, function: Callable[[], T]) -> T:
+    async def _call[T](self, function: Callable[[], T]) -> T:
         async with self._slots:  # cancelling the call frees its slot, even if its thread keeps running
             return await asyncio.wrap_future(super().submit(function))
 

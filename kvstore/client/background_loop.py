@@ -15,12 +15,9 @@ import threading
 from collections.abc import Callable, Coroutine, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager
-from typing import Any, Final, Generic, NoReturn, ParamSpec, TypeVar, final
+from typing import Any, Final, NoReturn, final
 
 from kvstore.client.logs import caller_context
-
-P = ParamSpec("P")
-R = TypeVar("R")
 
 INTERRUPTED_SECONDS: Final = 1.0  # the time that a call gets to clean up after Ctrl-C
 PARK_SECONDS_MAX: Final = 1.0  # maximum time to wait at exit for the loop's thread to park
@@ -40,7 +37,7 @@ class LoopThread:
     def start(self) -> None:
         self._thread.start()
 
-    def run(self, coroutine: Coroutine[Any, Any, R]) -> R:
+    def run[R](self, coroutine: Coroutine[Any, Any, R]) -> R:
         """Run a coroutine on the loop and return its result. Cancels it if the calling thread is interrupted."""
         if sys.is_finalizing():  # the loop's thread no longer runs
             coroutine.close()
@@ -68,7 +65,7 @@ class LoopThread:
             handover.raise_error()
         return handover.result
 
-    async def run_async(self, coroutine: Coroutine[Any, Any, R]) -> R:
+    async def run_async[R](self, coroutine: Coroutine[Any, Any, R]) -> R:
         """Run a coroutine on the loop, and await its result on the caller's own event loop."""
         return await asyncio.wrap_future(caller_context().run(asyncio.run_coroutine_threadsafe, coroutine, self.loop))
 
@@ -85,7 +82,7 @@ class LoopThread:
         else:
             self.run(coroutine)
 
-    def call(self, function: Callable[[], R]) -> R:
+    def call[R](self, function: Callable[[], R]) -> R:
         """Call an ordinary function on the loop."""
 
         async def calling() -> R:
@@ -130,7 +127,7 @@ def loop_thread() -> LoopThread:
 
 
 @final
-class _Handover(Generic[R]):
+class _Handover[R]:
     """Runs a coroutine on the loop while another thread waits for the result.
 
     `asyncio.run_coroutine_threadsafe` uses two futures and a condition variable, which cost as much as a client call.
@@ -255,7 +252,7 @@ class _LastingExecutor(ThreadPoolExecutor):
     names.
     """
 
-    def submit(self, function: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> Future[R]:
+    def submit[**P, R](self, function: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> Future[R]:
         try:
             return super().submit(function, *args, **kwargs)
         except RuntimeError:  # the pool has been shut down
@@ -287,7 +284,7 @@ class _GreenLoop(asyncio.SelectorEventLoop):
         self.run_in_executor = self._without_running_loop(self.run_in_executor)  # type: ignore[method-assign]
         self._program_loop: asyncio.AbstractEventLoop | None = None  # the running loop of another greenlet
 
-    def _without_running_loop(self, function: Callable[P, R]) -> Callable[P, R]:
+    def _without_running_loop[**P, R](self, function: Callable[P, R]) -> Callable[P, R]:
         """Wrap a function that switches greenlets, so that the other greenlets see their own running loop, or none."""
 
         def call(*args: P.args, **kwargs: P.kwargs) -> R:

@@ -33,7 +33,7 @@ from kvstore.client.settings import ConnectionSettings, resolve_settings
 from kvstore.client.topics import TopicCalls
 from kvstore.client.topics.subscribing import SubscriptionCalls
 from kvstore.client.types import Bytes, to_bytes
-from kvstore.client.view import T, View
+from kvstore.client.view import View
 from kvstore.client.watch_hub import WatchHub
 
 if TYPE_CHECKING:
@@ -153,7 +153,7 @@ class Client(
     @overload
     def view(self, prefix: Bytes) -> View[Mapping[str, bytes]]: ...
     @overload
-    def view(self, prefix: Bytes, model: type[T]) -> View[T]: ...
+    def view[T](self, prefix: Bytes, model: type[T]) -> View[T]: ...
     def view(self, prefix: Bytes, model: Any = None) -> View[Any]:
         """Keep the keys of a prefix in memory, always at one revision. Enter the view with `async with`.
 

@@ -11,7 +11,7 @@ Tasks.Complete embeds a transaction in the same way as Tasks.Submit.
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from kvstore.client import tracing
 from kvstore.client import txn as ops
@@ -23,8 +23,6 @@ from kvstore.common.transactions import AnyTxn
 from kvstore.pb.keys_pb2 import KeysTxnRequest
 from kvstore.pb.rpc_pb2 import Compare
 from kvstore.pb.tasks_pb2 import Task, TaskCompleteResponse, TaskSubmitRequest, TaskSubmitResponse
-
-T = TypeVar("T")
 
 
 async def commit(
@@ -126,7 +124,7 @@ def txn_result(response: TaskSubmitResponse | TaskCompleteResponse, request: Any
     return TxnResult(Header.of(response.header), result.succeeded, result.responses)
 
 
-async def with_etcd_hint(call: Awaitable[T]) -> T:
+async def with_etcd_hint[T](call: Awaitable[T]) -> T:
     """Await a call of the Keys service. If the server lacks that service, raise an error that explains why."""
     try:
         return await call

@@ -7,7 +7,7 @@ one that was sent at 12:00:05 returns revision 40, then a view that has reached 
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import closing, suppress
-from typing import Any, Final, Generic, Self, TypeVar
+from typing import Any, Final, Self
 
 from kvstore.client.calls.endpoints import with_jitter
 from kvstore.client.errors import ClientError, Compacted, InvalidValue, WatchCanceled
@@ -19,7 +19,6 @@ from kvstore.client.watch import Watch, watch_request
 from kvstore.client.watch_hub import WatchHub
 from kvstore.common.boot_clock import time_since_boot
 
-T = TypeVar("T")
 CHECK_SECONDS: Final = 1.0  # the pause between two checks, and before the view starts over
 log: Final = Logger(__name__)
 
@@ -28,7 +27,7 @@ def _now() -> float:
     return time_since_boot() / 1e9  # a value also ages while the machine sleeps
 
 
-class View(Generic[T]):
+class View[T]:
     """The keys of a prefix in memory, returned by `Client.view`. Iteration yields `value`, and then each newest one."""
 
     value: T  # a change replaces it, so read it once to use several keys of the same revision

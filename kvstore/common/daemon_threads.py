@@ -12,16 +12,15 @@ import threading
 from collections.abc import Callable
 from concurrent.futures import Future
 from queue import SimpleQueue
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
-T = TypeVar("T")
 Inbox = SimpleQueue[tuple[Callable[[], Any], Future[Any]]]
 
 _idle: Final[list[Inbox]] = []  # the inboxes of the threads that wait for work
 os.register_at_fork(after_in_child=_idle.clear)  # a child process inherits no threads
 
 
-async def in_daemon_thread(work: Callable[[], T]) -> T:
+async def in_daemon_thread[T](work: Callable[[], T]) -> T:
     """Run `work` in a daemon thread. If the caller is cancelled, the work continues."""
     done: Future[T] = Future()
     done.set_running_or_notify_cancel()  # a running future cannot be cancelled, so the thread can always set it
@@ -40,7 +39,7 @@ def _serve(inbox: Inbox) -> None:
         _run(inbox, *inbox.get())
 
 
-def _run(inbox: Inbox, work: Callable[[], T], done: Future[T]) -> None:
+def _run[T](inbox: Inbox, work: Callable[[], T], done: Future[T]) -> None:
     """Run one job. The thread is marked idle before the result is set, so that the caller's next job can reuse it."""
     try:
         result = work()

@@ -10,10 +10,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from time import perf_counter
-from typing import ClassVar, Final, ParamSpec, TypeVar, final
-
-Arguments = ParamSpec("Arguments")
-Result = TypeVar("Result")
+from typing import ClassVar, Final, final
 
 
 @final
@@ -46,7 +43,7 @@ class Histogram:
         finally:
             self.observe(perf_counter() - began)
 
-    def timed(self, function: Callable[Arguments, Result]) -> Callable[Arguments, Result]:
+    def timed[**Arguments, Result](self, function: Callable[Arguments, Result]) -> Callable[Arguments, Result]:
         def call(*arguments: Arguments.args, **names: Arguments.kwargs) -> Result:
             began = perf_counter()
             result = function(*arguments, **names)

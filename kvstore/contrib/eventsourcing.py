@@ -24,7 +24,7 @@ from collections import deque
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from itertools import islice, takewhile
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, cast
 from uuid import UUID
 
 from eventsourcing import persistence
@@ -48,7 +48,6 @@ __all__ = [
 ]
 
 _PAGE_EVENTS: Final = 100
-_R = TypeVar("_R", bound="_Recorder")
 
 
 @contextmanager
@@ -288,9 +287,9 @@ class KvstoreFactory(persistence.InfrastructureFactory[KvstoreTrackingRecorder])
     ) -> KvstoreTrackingRecorder:
         return self._create(KvstoreTrackingRecorder, self.TRACKING_RECORDER_TOPIC, tracking_recorder_class)
 
-    def _create(self, base: type[_R], setting: str, recorder_class: type[_R] | None = None) -> _R:
+    def _create[R: _Recorder](self, base: type[R], setting: str, recorder_class: type[R] | None = None) -> R:
         topic = self.env.get(setting)
-        chosen: type[_R] = recorder_class or (resolve_topic(topic) if topic else base)
+        chosen: type[R] = recorder_class or (resolve_topic(topic) if topic else base)
         if not issubclass(chosen, base):
             raise persistence.InfrastructureFactoryError(f"{chosen.__name__} must be a subclass of {base.__name__}")
         return chosen(self.client, self._prefix)

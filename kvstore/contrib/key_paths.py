@@ -3,14 +3,11 @@
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Final, Self, TypeVar
+from typing import Final, Self
 from urllib.parse import unquote_to_bytes
 
 from kvstore.client import Client, KeyValue
 from kvstore.client.types import prefix_end
-
-T = TypeVar("T")
-R = TypeVar("R")
 
 # Keys per page. Even with maximum-size values, a page fits in a member's default response memory limit.
 PAGE_KEYS: Final = 32
@@ -47,7 +44,7 @@ def root(prefix: str) -> bytes:
     return prefix.removesuffix("/").encode() + b"/"
 
 
-async def map_concurrently(call: Callable[[T], Awaitable[R]], items: Sequence[T]) -> list[R]:
+async def map_concurrently[T, R](call: Callable[[T], Awaitable[R]], items: Sequence[T]) -> list[R]:
     """Return the result of `call` for each item, with up to `CONCURRENT_CALLS` calls at a time.
 
     Members batch concurrent calls anyway, and unlike a transaction, separate calls have no limit on count or total

@@ -20,7 +20,7 @@ A failed call raises one of the library's errors, which is also an instance of t
 from collections.abc import Callable, Coroutine, Sequence
 from datetime import datetime
 from functools import wraps
-from typing import Any, Final, ParamSpec, Self, TypeVar, Unpack
+from typing import Any, Final, Self, Unpack
 
 from key_value.aio import errors
 from key_value.aio.stores.base import (
@@ -40,9 +40,6 @@ from kvstore.contrib.key_paths import Scan, folder, map_concurrently, root, segm
 from kvstore.tasks.app import ClientOptions
 from kvstore.tasks.connections import Connections
 
-P = ParamSpec("P")
-R = TypeVar("R")
-
 _TTL_MIN_SECONDS: Final = 0.001
 # The library's exception class for each error. The first matching entry applies.
 _ERRORS: Final[dict[type[Exception], type[Exception]]] = {
@@ -54,7 +51,7 @@ _ERRORS: Final[dict[type[Exception], type[Exception]]] = {
 }
 
 
-def _library_errors(method: Callable[P, Coroutine[Any, Any, R]]) -> Callable[P, Coroutine[Any, Any, R]]:
+def _library_errors[**P, R](method: Callable[P, Coroutine[Any, Any, R]]) -> Callable[P, Coroutine[Any, Any, R]]:
     @wraps(method)
     async def call(*args: P.args, **kwargs: P.kwargs) -> R:
         try:

@@ -3,7 +3,7 @@
 import asyncio
 import sys
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Annotated, Final, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Annotated, Final, TypeAlias
 
 import typer
 
@@ -14,8 +14,6 @@ from kvstore.kvctl.failures import ExitCode, Failure, explain
 if TYPE_CHECKING:
     from kvstore.client import Client
 
-
-R = TypeVar("R")
 
 Cluster: TypeAlias = Annotated[
     bool, typer.Option("--cluster", help="Use all members of the cluster instead of --endpoints.")
@@ -48,7 +46,7 @@ async def all_targets(context: Context, cluster: bool) -> tuple[tuple[str, ...],
     return tuple(urls), unpublished
 
 
-async def query_each(
+async def query_each[R](
     context: Context, urls: tuple[str, ...], request: Callable[[Client, str], Awaitable[R]]
 ) -> list[tuple[str, R | ClientError]]:
     """Send the request to all URLs concurrently, and return each URL with its response or its error."""
@@ -64,7 +62,7 @@ async def query_each(
     return list(zip(urls, responses, strict=True))
 
 
-async def raise_failures(context: Context, what: str, responses: list[tuple[str, R | ClientError]]) -> None:
+async def raise_failures[R](context: Context, what: str, responses: list[tuple[str, R | ClientError]]) -> None:
     """If any endpoint failed, list the failures on stderr and raise Failure. `what` names the requested data."""
     failed = [(url, response) for url, response in responses if isinstance(response, ClientError)]
     for url, error in failed:

@@ -11,7 +11,7 @@ import sys
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
-from typing import Final, NamedTuple, TypeAlias, TypeVar
+from typing import Final, NamedTuple, TypeAlias
 
 from kvstore.client import Client, errors, txn
 from kvstore.client.calls.kept_keys import keeping_keys
@@ -24,7 +24,6 @@ from kvstore.kvctl.formats import text_of
 
 RETRY_SECONDS: Final = 1.0
 
-R = TypeVar("R")
 Values: TypeAlias = dict[bytes, bytes | None]  # the new value of each key; None deletes the key
 
 
@@ -158,7 +157,7 @@ async def _write_with_retries(call: Callable[[], Awaitable[TxnResult]]) -> TxnRe
         raise explain(error, f"the destination refused a write: {error}") from None
 
 
-async def with_retries(cluster: str, call: Callable[[], Awaitable[R]]) -> R:
+async def with_retries[R](cluster: str, call: Callable[[], Awaitable[R]]) -> R:
     """Retry a call until the cluster responds. The first failure is reported on stderr."""
     reported = False
     while True:

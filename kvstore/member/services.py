@@ -2,7 +2,7 @@
 
 from collections.abc import Callable
 from functools import partial
-from typing import Any, ParamSpec, final
+from typing import Any, final
 
 from kvstore.auth.methods import METHODS
 from kvstore.common.rpcs import Trait, with_trait
@@ -38,8 +38,6 @@ from kvstore.store.services.quotas import QuotaService
 from kvstore.store.services.range_stream import RangeStreamService
 from kvstore.store.services.watch import WatchService
 from kvstore.store.services.writes import Writes
-
-P = ParamSpec("P")
 
 
 @final
@@ -159,7 +157,7 @@ def _refusal(server: KvServer, method: str) -> KvError | None:
     return None
 
 
-def _new(servicer: Callable[P, Any], *arguments: P.args, **options: P.kwargs) -> Any:
+def _new[**P](servicer: Callable[P, Any], *arguments: P.args, **options: P.kwargs) -> Any:
     """Create a servicer.
 
     Type checkers would reject its generated base class as abstract, although a missing method just responds with

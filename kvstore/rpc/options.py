@@ -113,7 +113,7 @@ class ChannelOptions:
     @classmethod
     def of_grpc(cls, arguments: list[tuple[str, Any]], tls: ChannelTls | None = None) -> ChannelOptions:
         """Create options from gRPC channel arguments. Unknown arguments are ignored."""
-        defaults = {"receive_bytes_max": _GRPC_RECEIVE_BYTES_MAX}
+        defaults: dict[str, Any] = {"receive_bytes_max": _GRPC_RECEIVE_BYTES_MAX}
         return cls(**defaults | _fields(cls, arguments), tls=tls)
 
 

@@ -10,7 +10,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequen
 from contextlib import asynccontextmanager, suppress
 from datetime import timedelta
 from pathlib import Path
-from typing import Any, Final, ParamSpec, Protocol, Self, TypedDict, TypeVar, Unpack, cast, final, overload
+from typing import Any, Final, Protocol, Self, TypedDict, Unpack, cast, final, overload
 
 from kvstore import rpc
 from kvstore.client import Client
@@ -28,10 +28,6 @@ from kvstore.tasks.handle import Handle
 from kvstore.tasks.hooks import Hook, Hooks, is_async
 from kvstore.tasks.options import TaskOptions, task_template
 from kvstore.tasks.workflows.function import WorkflowFunction
-
-P = ParamSpec("P")
-R = TypeVar("R")
-H = TypeVar("H", bound=Hook)
 
 
 class ClientOptions(TypedDict, total=False):
@@ -119,9 +115,9 @@ class App:
     # Registering functions
 
     @overload
-    def task(self, function: Callable[P, Awaitable[R]], /) -> TaskFunction[P, R]: ...
+    def task[**P, R](self, function: Callable[P, Awaitable[R]], /) -> TaskFunction[P, R]: ...
     @overload
-    def task(self, function: Callable[P, R], /) -> TaskFunction[P, R]: ...
+    def task[**P, R](self, function: Callable[P, R], /) -> TaskFunction[P, R]: ...
     @overload
     def task(self, /, *, name: str = "", isolated: bool = False, **options: Unpack[TaskOptions]) -> TaskDecorator: ...
     def task(
@@ -145,9 +141,9 @@ class App:
         return self._register(TaskFunction, function, name, isolated, options)
 
     @overload
-    def workflow(self, function: Callable[P, Awaitable[R]], /) -> TaskFunction[P, R]: ...
+    def workflow[**P, R](self, function: Callable[P, Awaitable[R]], /) -> TaskFunction[P, R]: ...
     @overload
-    def workflow(self, function: Callable[P, R], /) -> TaskFunction[P, R]: ...
+    def workflow[**P, R](self, function: Callable[P, R], /) -> TaskFunction[P, R]: ...
     @overload
     def workflow(
         self, /, *, name: str = "", isolated: bool = False, **options: Unpack[TaskOptions]
@@ -191,7 +187,7 @@ class App:
 
     # Hooks
 
-    def around_worker(self, hook: H) -> H:
+    def around_worker[H: Hook](self, hook: H) -> H:
         """Register a hook that runs on a worker's event loop, around all its work. It may be asynchronous.
 
         A hook is a generator function with one `yield`, a function that returns a context manager, or a plain function
@@ -200,7 +196,7 @@ class App:
         self.hooks.worker.append(hook)
         return hook
 
-    def around_process(self, hook: H) -> H:
+    def around_process[H: Hook](self, hook: H) -> H:
         """Register a hook that runs once in each process that runs tasks: the worker and each of its children.
 
         Importing the app must register it, or isolated tasks fail. When a child exits, the part of the hook after
@@ -211,7 +207,7 @@ class App:
         self.hooks.process.append(hook)
         return hook
 
-    def around_task(self, hook: H) -> H:
+    def around_task[H: Hook](self, hook: H) -> H:
         """Register a hook that runs around each attempt, in the thread and process of the task's function.
 
         The hook gets the `TaskFunction` and the `Attempt`. It sees the task's exception and may raise another one, but
@@ -220,7 +216,7 @@ class App:
         self.hooks.task.append(hook)
         return hook
 
-    def on_outcome(self, hook: H) -> H:
+    def on_outcome[H: Hook](self, hook: H) -> H:
         """Register a function that gets an `AttemptOutcome` after each attempt, whatever its outcome.
 
         It runs on the worker's event loop, also for an isolated task, so it must not block. Its exceptions are logged.
@@ -234,7 +230,7 @@ class App:
 
     # Submitting tasks
 
-    async def submit(self, function: TaskFunction[P, R], /, *args: P.args, **kwargs: P.kwargs) -> Handle[R]:
+    async def submit[**P, R](self, function: TaskFunction[P, R], /, *args: P.args, **kwargs: P.kwargs) -> Handle[R]:
         """Submit a task that calls the function with these arguments. The task is durable when this returns.
 
         All keyword arguments belong to the function, whatever their names; give options to `using`. Arguments that do
@@ -251,7 +247,7 @@ class App:
             handle.duplicate = not is_own_repeat
         return handle
 
-    async def submit_group(
+    async def submit_group[**P, R](
         self,
         tasks: Iterable[Task],
         function: TaskFunction[P, R],
@@ -281,7 +277,7 @@ class App:
         handle.duplicate = duplicate
         return handle
 
-    def _handle_for_submitted(self, id_: str, task: Task, function: TaskFunction[..., R]) -> Handle[R]:
+    def _handle_for_submitted[R](self, id_: str, task: Task, function: TaskFunction[..., R]) -> Handle[R]:
         """Return a handle for `id_`, with which the cluster has responded to the submission of `task`."""
         # `id_` is normally the task's own id, perhaps with a prefix. If the task's unique key was taken, it is the id
         # of an older task, whose result may have another type.
@@ -412,6 +408,6 @@ class TaskDecorator(Protocol):
     """What `App.task(...)` returns."""
 
     @overload
-    def __call__(self, function: Callable[P, Awaitable[R]], /) -> TaskFunction[P, R]: ...
+    def __call__[**P, R](self, function: Callable[P, Awaitable[R]], /) -> TaskFunction[P, R]: ...
     @overload
-    def __call__(self, function: Callable[P, R], /) -> TaskFunction[P, R]: ...
+    def __call__[**P, R](self, function: Callable[P, R], /) -> TaskFunction[P, R]: ...

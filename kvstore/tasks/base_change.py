@@ -9,7 +9,7 @@ A task may have a *unique key*. While one task of a queue has that key, the clus
 
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
-from typing import Any, NamedTuple, ParamSpec, TypeVar, Unpack
+from typing import Any, NamedTuple, Unpack
 
 from kvstore.client import Client
 from kvstore.client import txn as ops
@@ -37,9 +37,6 @@ from kvstore.tasks.merging import (
     sum_increments,
 )
 from kvstore.tasks.own_writes import incremented, written_value
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 
 class _CheckedRead(NamedTuple):
@@ -200,7 +197,7 @@ class Change:
         """
         self._append(ops.txn(when, then, otherwise))
 
-    def submit(self, function: TaskFunction[P, object], /, *args: P.args, **kwargs: P.kwargs) -> str:
+    def submit[**P](self, function: TaskFunction[P, object], /, *args: P.args, **kwargs: P.kwargs) -> str:
         """Add a task and return its id.
 
         The cluster skips the task if an older one has its unique key. After `App.transaction`, `ids` then has the older
@@ -271,7 +268,7 @@ class Change:
         raw_key = to_bytes(key)
         return await self._call_client(lambda client: client.ttl(raw_key))
 
-    async def _call_client(self, call: Callable[[Client], Awaitable[T]]) -> T:
+    async def _call_client[T](self, call: Callable[[Client], Awaitable[T]]) -> T:
         if self._app is None:
             raise RuntimeError("this attempt has no app to read keys with; in a test, use InlineAttempt")
         return await call(self._app.client)
@@ -349,7 +346,7 @@ def _queue_and_unique_key(task: Task) -> tuple[str, str]:
     return task.queue or "default", task.unique_key
 
 
-def _blocking(name: str, read: Coroutine[Any, Any, T]) -> T:
+def _blocking[T](name: str, read: Coroutine[Any, Any, T]) -> T:
     """Run a read on the background loop. Raises TypeError if the caller is on an event loop."""
     if asyncio._get_running_loop() is not None:
         read.close()

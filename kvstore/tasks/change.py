@@ -17,7 +17,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from contextvars import ContextVar
 from functools import cached_property
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from kvstore.client import Client
 from kvstore.client.calls.idempotency import Limits
@@ -31,8 +31,6 @@ from kvstore.tasks.attempt.time_limit import TimeLimit
 from kvstore.tasks.base_change import Change as Change  # noqa: PLC0414 -- programs import it from here
 from kvstore.tasks.connections import AppInterface, is_outage
 from kvstore.tasks.errors import FailedTask, NotCommitted
-
-T = TypeVar("T")
 
 OUTAGE_SECONDS: Final = 1.0  # a read that takes longer counts as an outage
 RETRY_SECONDS: Final = 0.5
@@ -156,7 +154,7 @@ class Attempt(Change):
         valid_unicode = shortened.encode(errors="replace").decode()  # protobuf refuses lone surrogates
         self._report_progress(valid_unicode)
 
-    async def _call_client(self, call: Callable[[Client], Awaitable[T]]) -> T:
+    async def _call_client[T](self, call: Callable[[Client], Awaitable[T]]) -> T:
         """Retry the read until the cluster is reachable, so that an outage does not fail the attempt."""
         timer = asyncio.get_running_loop().call_later(OUTAGE_SECONDS, self._on_outage)
         try:

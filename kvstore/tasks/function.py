@@ -4,7 +4,7 @@ import inspect
 from collections.abc import Callable, Mapping, Sequence
 from copy import copy
 from functools import cache, partial, update_wrapper
-from typing import Any, Final, Generic, ParamSpec, TypeVar, Unpack
+from typing import Any, Final, Unpack
 
 from kvstore.client.durations import InvalidOption
 from kvstore.client.tasks import new_id
@@ -14,13 +14,10 @@ from kvstore.tasks.options import TaskOptions as TaskOptions  # noqa: PLC0414 --
 from kvstore.tasks.options import task_template
 from kvstore.tasks.signature import Signature, dump_arguments
 
-P = ParamSpec("P")
-R = TypeVar("R", covariant=True)  # noqa: PLC0105
-
 _TIMEOUT_FIELDS: Final = ("run_timeout_ms", "heartbeat_timeout_ms")
 
 
-class TaskFunction(Generic[P, R]):
+class TaskFunction[**P, R]:
     """A function registered with `App.task`. Calling it runs the function directly; `App.submit` queues it."""
 
     _is_workflow = False

@@ -4,7 +4,7 @@ import asyncio
 import json
 from collections.abc import Callable
 from math import inf
-from typing import Any, Final, Generic, Literal, TypeVar, cast, final
+from typing import Any, Final, Literal, cast, final
 
 from kvstore.client import txn
 from kvstore.client.durations import Duration, duration_ms
@@ -16,8 +16,6 @@ from kvstore.common import codec
 from kvstore.tasks.connections import AppInterface, is_outage
 from kvstore.tasks.errors import TaskCancelled, TaskFailed
 
-R = TypeVar("R")
-
 log = Logger(__name__)
 
 POLL_SECONDS: Final = 30.0  # the timeout of each request for a result
@@ -25,7 +23,7 @@ RETRY_SECONDS: Final = 0.5
 
 
 @final
-class Handle(Generic[R]):
+class Handle[R]:
     """A reference to a submitted task. A handle that an `App` returned works on any event loop."""
 
     def __init__(self, app: AppInterface, id_: str, decode: Callable[[bytes], Any] | None = None) -> None:

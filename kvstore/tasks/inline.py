@@ -6,7 +6,7 @@ import operator
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from copy import copy
-from typing import Any, Final, ParamSpec, TypeVar, cast, final
+from typing import Any, Final, cast, final
 from zlib import crc32
 
 from kvstore.client.logs import warn
@@ -17,9 +17,6 @@ from kvstore.tasks.change import Attempt, running
 from kvstore.tasks.errors import FailedTask, NotCommitted
 from kvstore.tasks.function import TaskFunction
 from kvstore.tasks.own_writes import incremented, written_value
-
-P = ParamSpec("P")
-R = TypeVar("R")
 
 _OPERATORS: Final = {
     Compare.EQUAL: operator.eq,
@@ -64,7 +61,7 @@ class InlineAttempt(Attempt):
         self.failure = failure
         self.headers = dict(headers or {})
 
-    def run(self, function: TaskFunction[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
+    def run[**P, R](self, function: TaskFunction[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Call the function and return its result. A coroutine function gets an event loop of its own."""
         with self._as_current(function.name):
             result = _call(function, args, kwargs)
@@ -72,7 +69,7 @@ class InlineAttempt(Attempt):
                 result = asyncio.run(result)
         return cast(R, function.decode_result(function.encode_result(result)))
 
-    async def arun(self, function: TaskFunction[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
+    async def arun[**P, R](self, function: TaskFunction[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Like `run`, for tests that are coroutines."""
         with self._as_current(function.name):
             result = _call(function, args, kwargs)

@@ -10,7 +10,7 @@ Threads and forked processes can share a SyncApp.
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from copy import copy
-from typing import Any, Generic, ParamSpec, Self, TypeVar, final
+from typing import Any, Self, final
 
 from kvstore.client.durations import Duration
 from kvstore.client.fixed_settings import FixedSettings
@@ -21,15 +21,12 @@ from kvstore.tasks.change import Transaction
 from kvstore.tasks.function import TaskFunction
 from kvstore.tasks.handle import Handle
 
-P = ParamSpec("P")
-R = TypeVar("R")
-
 # Both classes wrap an asynchronous object, their target, which runs on an event loop in a background thread. They
 # inherit `_reach()`, which returns that thread and the target. `thread.run(coroutine)` blocks until it has a result.
 
 
 @final
-class SyncHandle(Blocking[Handle[R]], Generic[R]):
+class SyncHandle[R](Blocking[Handle[R]]):
     """The blocking form of `Handle`."""
 
     @property
@@ -77,12 +74,12 @@ class SyncApp(Blocking[App], FixedSettings):
         thread, app = self._reach()
         thread.clean_up(app.__aexit__(None, None, None))
 
-    def submit(self, function: TaskFunction[P, R], /, *args: P.args, **kwargs: P.kwargs) -> SyncHandle[R]:
+    def submit[**P, R](self, function: TaskFunction[P, R], /, *args: P.args, **kwargs: P.kwargs) -> SyncHandle[R]:
         """Submit a task that calls the function with these arguments. The task is durable when this returns."""
         thread, app = self._reach()
         return _to_sync_handle(thread.run(app.submit(function, *args, **kwargs)))
 
-    def submit_group(
+    def submit_group[**P, R](
         self,
         tasks: Iterable[Task],
         function: TaskFunction[P, R],
@@ -130,5 +127,5 @@ def _with_own_connections(app: App) -> App:
     return own_app
 
 
-def _to_sync_handle(handle: Handle[R]) -> SyncHandle[R]:
+def _to_sync_handle[R](handle: Handle[R]) -> SyncHandle[R]:
     return SyncHandle(target=handle, make=lambda: handle)  # a forked process can go on with the same handle

@@ -20,7 +20,7 @@ from collections.abc import AsyncIterator, Callable, Iterable
 from contextlib import asynccontextmanager, suppress
 from os import PathLike
 from pathlib import Path
-from typing import Any, Final, Generic, Self, TypeVar
+from typing import Any, Final, Self
 
 from raft.errors import ChangeRefused, ConfigError, DeadlineExceeded, Forked, NotLeader
 from raft.member.backup import Backup
@@ -34,14 +34,12 @@ from raft.values import Bytes, as_bytes
 
 __all__ = ["Environment", "Member", "S", "T"]
 
-S = TypeVar("S", bound=State)
-T = TypeVar("T")
 
 TIMEOUT: Final = 10.0
 _ADDRESS: Final = re.compile(r"([\w.-]+|\[[0-9a-fA-F:.]+\]):([1-9][0-9]{0,4})", re.ASCII)
 
 
-class Member(Generic[S]):
+class Member[S: State]:
     """A member of a cluster that replicates `state`. Use it as an async context manager; see raft/README.md."""
 
     def __init__(
@@ -167,7 +165,7 @@ class Member(Generic[S]):
             raise decode_error(outcome)
         return decode(outcome)
 
-    async def read(self, function: Callable[[S], T], *, timeout: float | None = TIMEOUT, stale: bool = False) -> T:
+    async def read[T](self, function: Callable[[S], T], *, timeout: float | None = TIMEOUT, stale: bool = False) -> T:
         """Return `function(state)`. The state includes every command that has completed anywhere before this call.
 
         With `stale`, the local state is read at once, even without a quorum.
@@ -181,7 +179,7 @@ class Member(Generic[S]):
                 raise self._deadline("the read was not confirmed", False) from None
         return function(self._state)
 
-    async def watch(self, function: Callable[[S], T], *, timeout: float | None = TIMEOUT) -> AsyncIterator[T]:
+    async def watch[T](self, function: Callable[[S], T], *, timeout: float | None = TIMEOUT) -> AsyncIterator[T]:
         """Yield what `read` returns, and then each different result as this member applies commands.
 
         Results that come and go while the caller is busy are skipped. `timeout` applies to the first result.

@@ -9,7 +9,7 @@ import json
 import logging
 from collections.abc import Iterable
 from dataclasses import asdict, dataclass, field
-from typing import Any, Final, TypeVar, final
+from typing import Any, Final, final
 
 from raft.changes import Configurations
 from raft.core.membership import encode_configuration
@@ -23,7 +23,6 @@ from raft.types import NO_NODE, Configuration, ConfigurationChange, Entry, Entry
 
 logger = logging.getLogger("raft.member")
 
-T = TypeVar("T")
 
 REMOVED_MAX: Final = 100
 LAG_ENTRIES_MAX: Final = 100  # a learner that lags more is not promoted, because it could hold up commits
@@ -69,7 +68,7 @@ def contradiction(own: tuple[str, Hashes | None], other: tuple[str, Hashes | Non
     return f"{UNSTABLE_DUMP}; or `apply` is not deterministic, or an upgrade has changed the dump"
 
 
-def _parse(kind: type[T], fields: dict[str, Any]) -> T:
+def _parse[T](kind: type[T], fields: dict[str, Any]) -> T:
     """Build a `kind` from `fields`, ignoring any fields that a later version has added."""
     return kind(**{name: value for name, value in fields.items() if name in kind.__annotations__})
 

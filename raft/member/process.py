@@ -12,12 +12,10 @@ from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from queue import SimpleQueue
-from typing import Any, Final, TypeVar, final
+from typing import Any, Final, final
 
 from raft.errors import Forked
 from raft.runtime import Runtime
-
-T = TypeVar("T")
 
 _WILDCARDS: Final = frozenset({"0.0.0.0", "::"})
 
@@ -39,7 +37,7 @@ class DaemonExecutor(ThreadPoolExecutor):
         self._thread = threading.Thread(target=self._work, name=name, daemon=True)
         self._thread.start()
 
-    def submit(self, function: Callable[..., T], /, *args: Any, **kwargs: Any) -> Future[T]:
+    def submit[T](self, function: Callable[..., T], /, *args: Any, **kwargs: Any) -> Future[T]:
         future = Future[T]()
         self._calls.put(partial(_complete, future, partial(function, *args, **kwargs)))
         return future
@@ -55,7 +53,7 @@ class DaemonExecutor(ThreadPoolExecutor):
             del call  # its arguments may be a whole dump
 
 
-def _complete(future: Future[T], call: Callable[[], T]) -> None:
+def _complete[T](future: Future[T], call: Callable[[], T]) -> None:
     if future.set_running_or_notify_cancel():
         try:
             future.set_result(call())

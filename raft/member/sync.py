@@ -7,11 +7,12 @@ import threading
 from collections.abc import Callable, Coroutine, Iterable, Iterator
 from concurrent.futures import Future
 from contextlib import contextmanager, suppress
-from typing import Any, Generic, Self
+from typing import Any, Self
 
 from raft.errors import Forked
-from raft.member import Member, S, T
+from raft.member import Member
 from raft.member.process import DaemonExecutor
+from raft.member.state import State
 
 
 @functools.cache
@@ -29,7 +30,7 @@ def _loop(process: int) -> asyncio.AbstractEventLoop:
     return loop
 
 
-class SyncMember(Generic[S]):
+class SyncMember[S: State]:
     """Takes the arguments of Member and has its methods, which block and may be called from any thread."""
 
     def __init__(
@@ -48,7 +49,7 @@ class SyncMember(Generic[S]):
         with suppress(Forked):  # a child leaves the block when it exits
             self.stop()
 
-    def _submit(self, work: Coroutine[Any, Any, T]) -> Future[T]:
+    def _submit[T](self, work: Coroutine[Any, Any, T]) -> Future[T]:
         if os.getpid() != self._process:
             work.close()
             raise Forked(f"{self.address} belongs to the parent process, and cannot be called after a fork")
@@ -57,7 +58,7 @@ class SyncMember(Generic[S]):
             raise RuntimeError("a SyncMember cannot be called from within `apply` or a read")
         return asyncio.run_coroutine_threadsafe(work, self._loop)
 
-    def _run(self, work: Coroutine[Any, Any, T]) -> T:
+    def _run[T](self, work: Coroutine[Any, Any, T]) -> T:
         future = self._submit(work)
         try:
             return future.result()
@@ -86,10 +87,10 @@ class SyncMember(Generic[S]):
     def execute(self, command: Any, *, term: int | None = None, **options: Any) -> Any:
         return self._run(self._member.execute(command, term=term, **options))
 
-    def read(self, function: Callable[[S], T], **options: Any) -> T:
+    def read[T](self, function: Callable[[S], T], **options: Any) -> T:
         return self._run(self._member.read(function, **options))
 
-    def watch(self, function: Callable[[S], T], **options: Any) -> Iterator[T]:
+    def watch[T](self, function: Callable[[S], T], **options: Any) -> Iterator[T]:
         results = self._member.watch(function, **options)
 
         async def next_result() -> T:

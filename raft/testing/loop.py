@@ -271,7 +271,8 @@ class SimLoop(BaseEventLoop):
 def _close(task: asyncio.Task[Any]) -> None:
     for _ in range(8):  # a coroutine may await something while it is closed
         try:
-            task.get_coro().close()
+            if coroutine := task.get_coro():
+                coroutine.close()
             break
         # The coroutine's cleanup may use a store that is already closed, or a TaskGroup may wrap the GeneratorExit.
         except Exception, BaseExceptionGroup:

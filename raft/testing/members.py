@@ -8,14 +8,14 @@ import functools
 import itertools
 from collections.abc import Callable, Coroutine, Iterable
 from pathlib import Path
-from typing import Any, Final, Generic, final
+from typing import Any, Final, final
 
 from raft.errors import Diverged
-from raft.member import Environment, Member, S, T
+from raft.member import Environment, Member
 from raft.member.attributes import UNSTABLE_DUMP
 from raft.member.cluster import contradiction
 from raft.member.machine import Machine
-from raft.member.state import changes_keys
+from raft.member.state import State, changes_keys
 from raft.messages import Message
 from raft.runtime import Runtime, SeededRng
 from raft.snapshot import PIECE_BYTES, SnapshotFailed, SnapshotHeader, SnapshotReader, SnapshotReceiver, pieces
@@ -29,7 +29,7 @@ SEGMENT_BYTES: Final = 512  # small enough that a member two save points behind 
 RUN_SECONDS_MAX: Final = 600  # `run` fails after this much simulated time, instead of hanging
 
 
-class SimulatedCluster(Generic[S]):
+class SimulatedCluster[S: State]:
     """Starts `size` members, at "node1:7000" and so on. `options` are passed to each Member.
 
     Unless `check` is false, `apply` reads another time at each member, and `close` fails if the states differ or do not
@@ -58,7 +58,7 @@ class SimulatedCluster(Generic[S]):
 
     # Calls, which let simulated time pass
 
-    def run(self, work: Coroutine[Any, Any, T]) -> T:
+    def run[T](self, work: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine, which may use `members`, and return its result."""
 
         task = self.loop.create_task(work)
@@ -69,7 +69,7 @@ class SimulatedCluster(Generic[S]):
     def execute(self, address: str, command: Any, **options: Any) -> Any:
         return self.run(self.at(address, self.members[address].execute(command, **options)))
 
-    def read(self, address: str, function: Callable[[S], T], **options: Any) -> T:
+    def read[T](self, address: str, function: Callable[[S], T], **options: Any) -> T:
         return self.run(self.at(address, self.members[address].read(function, **options)))
 
     def sleep(self, seconds: float) -> None:
@@ -111,7 +111,7 @@ class SimulatedCluster(Generic[S]):
             modules = [kind.__module__ for kind in type(machine._state).__mro__]
             machine.apply_command = functools.partial(call_ahead, seconds, modules, machine.apply_command)
 
-    async def at(self, address: str, work: Coroutine[Any, Any, T], caller: str = "") -> T:
+    async def at[T](self, address: str, work: Coroutine[Any, Any, T], caller: str = "") -> T:
         """Run a coroutine in a member's process, which a test may pause. Raises ConnectionError if it is killed."""
         process = self.processes[address]
         task = self.loop.create_task(work, context=process.context.copy())

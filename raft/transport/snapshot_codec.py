@@ -6,7 +6,7 @@ a path.
 
 import re
 from dataclasses import dataclass
-from typing import Final, TypeVar
+from typing import Final
 from zlib import crc32
 
 from google.protobuf.message import DecodeError
@@ -27,8 +27,6 @@ SNAPSHOT_BYTES_MAX: Final = 2**46
 _NAME: Final = re.compile(r"[A-Za-z0-9_-][A-Za-z0-9._-]{0,199}")
 _SHA256_BYTES: Final = 32
 _REASON_MAX: Final = 1000
-
-Body = TypeVar("Body", pb.SnapshotChunk, pb.SnapshotAck)
 
 
 @dataclass(frozen=True, slots=True)
@@ -126,7 +124,7 @@ def decode_ack(data: object) -> Ack:
     return Ack(ack.hello.SerializeToString(), list(ack.offsets), ack.taken, ack.installed, ack.failed)
 
 
-def _parse(kind: type[Body], data: bytes) -> Body:
+def _parse[Body: (pb.SnapshotChunk, pb.SnapshotAck)](kind: type[Body], data: bytes) -> Body:
     try:
         return kind.FromString(data)
     except DecodeError as error:

@@ -26,13 +26,12 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterable
 from pathlib import Path
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 from tests.jepsen.guard import NAMESPACES, Guarded
 from tests.support.cluster import Member
 from tests.support.nursery import enter_network
 
-T = TypeVar("T")
 Pair = tuple[str, str]  # sender, receiver
 ARRIVAL_SECONDS = 0.3
 
@@ -179,7 +178,7 @@ class Network(Guarded):
 
     # Measuring connectivity
 
-    def inside(self, node: str, action: Callable[[], T]) -> T:
+    def inside[T](self, node: str, action: Callable[[], T]) -> T:
         """Run `action` in the node's namespace, and return its result. Sockets that it opens stay in that namespace."""
         results: list[T] = []
 

@@ -26,7 +26,7 @@ import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from types import TracebackType
-from typing import Any, TypeVar
+from typing import Any
 
 import grpc
 
@@ -40,7 +40,6 @@ from tests.support.waiting import WAIT_SECONDS, wait_for
 READY = "ready to serve client requests"
 POLL_SECONDS = 0.02
 PROGRAM = [sys.executable, "-m", "kvstore", "serve"]
-T = TypeVar("T")
 
 
 class Member:

@@ -3,12 +3,9 @@
 import os
 import random
 from collections.abc import Sequence
-from typing import TypeVar
 
 import pytest
 from hypothesis import settings
-
-T = TypeVar("T")
 
 FIXED = 1
 # Seeds that have found a bug, by the test's environment variable. Every run also uses these seeds. Give each a comment
@@ -48,7 +45,7 @@ def tiered(numbers: Sequence[int], in_ci: int = 1) -> list[object]:
     return [pytest.param(seed, marks=mark) for seed, mark in zip(numbers, marks, strict=False)]
 
 
-def share(things: Sequence[T], count: int, variable: str) -> list[T]:
+def share[T](things: Sequence[T], count: int, variable: str) -> list[T]:
     """Return a sample of `things` in their original order: `count` of them for each seed.
 
     In `make test-all`, return all of them.

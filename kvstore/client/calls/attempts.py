@@ -23,7 +23,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from functools import partial
 from math import ceil
-from typing import TYPE_CHECKING, Final, Generic, final
+from typing import TYPE_CHECKING, Final, final
 
 from kvstore.client.calls.context import on_rate_limit
 from kvstore.client.calls.endpoint import LOGIN_SECONDS, Connection, Endpoint, SetupTimeout
@@ -33,7 +33,7 @@ from kvstore.client.calls.failover.diversions import MAY_FAIL_OVER, Diversions
 from kvstore.client.calls.hedge import POLL_SECONDS, Hedge, hedge_delay
 from kvstore.client.calls.in_flight import give_up_place
 from kvstore.client.calls.level_check import check_level, must_check_level
-from kvstore.client.calls.methods import Headers, Method, Q, R, trace_headers
+from kvstore.client.calls.methods import Headers, Method, trace_headers
 from kvstore.client.calls.retry_rules import is_refused_by_learner, rate_limit_delay
 from kvstore.client.calls.statuses import name_denied_keys, rpc_error, to_client_error
 from kvstore.client.errors import (
@@ -56,7 +56,7 @@ _NO_MEMBERS: Final[frozenset[Endpoint]] = frozenset()
 
 @final
 @dataclass(frozen=True, slots=True, kw_only=True)
-class FirstAttempt(Generic[R]):
+class FirstAttempt[R]:
     """A first attempt that was sent on the fast path, before any `RetriedCall` existed, and has failed or is slow."""
 
     endpoint: Endpoint
@@ -68,7 +68,7 @@ class FirstAttempt(Generic[R]):
     has_user: bool  # whether the attempt carried a login token
 
 
-class RetriedCall(Generic[Q, R]):
+class RetriedCall[Q, R]:
     """A read, and the base class of writes."""
 
     # What kind of request this is

@@ -22,7 +22,7 @@ from kvstore.client.calls.kept_keys import kept_keys
 from kvstore.client.calls.keyed_write import KeyedWrite
 from kvstore.client.calls.kinds import Write
 from kvstore.client.calls.level_check import must_check_level
-from kvstore.client.calls.methods import Headers, Method, Q, R, trace_headers
+from kvstore.client.calls.methods import Headers, Method, trace_headers
 from kvstore.errors import Code
 
 _OK: Final = Code.OK  # saves an attribute lookup in each call
@@ -67,7 +67,7 @@ class Dispatcher:
             return KeyedWrite
         return Write
 
-    async def call(
+    async def call[Q, R](
         self,
         call_class: type[RetriedCall[Q, R]],
         method: Callable[[Endpoint], Method[Q, R]],
@@ -135,7 +135,7 @@ class Dispatcher:
         )
         return await self.new_call(call_class, method, request, timeout, is_idempotent).run(first_attempt)
 
-    def new_call(
+    def new_call[Q, R](
         self,
         call_class: type[RetriedCall[Q, R]],
         method: Callable[[Endpoint], Method[Q, R]],

@@ -10,7 +10,7 @@ grpcio's error class. `rpc_error()` returns that class, so that the slow import 
 import asyncio
 from collections.abc import Awaitable, Callable
 from functools import cached_property, partial
-from typing import TYPE_CHECKING, Any, Final, TypeVar, cast, final
+from typing import TYPE_CHECKING, Any, Final, cast, final
 
 from kvstore.client.calls.ancestry import Ancestry
 from kvstore.client.calls.credentials import Credentials, TokenChannel
@@ -28,8 +28,6 @@ from kvstore.rpc.client.connectivity import State
 
 if TYPE_CHECKING:
     from grpc.aio import Channel
-
-T = TypeVar("T")
 
 
 LOGIN_SECONDS: Final = 5.0  # password hashing is slow on purpose, and the token goes through the Raft log
@@ -301,7 +299,7 @@ class Connection:
             return False
         return self._credentials.refused(KvError(error.code, error.message))
 
-    async def call_with_login(
+    async def call_with_login[T](
         self, call: Callable[[], Awaitable[T]], timeout: float, sent: Awaitable[T] | None = None
     ) -> T:
         """Make a call, or await `sent` if the call has already been sent. If the token is rejected, log in and retry.

@@ -11,14 +11,12 @@ attempt would cost more than the attempt itself, and hardly any attempt is slow.
 
 import asyncio
 from collections.abc import Awaitable
-from typing import Any, Final, Protocol, TypeVar, cast, final
+from typing import Any, Final, Protocol, cast, final
 
 from kvstore.client.calls.endpoint import Endpoint
 from kvstore.client.calls.endpoints import EndpointPool
 from kvstore.client.calls.failover import balancer
 from kvstore.client.calls.retry_rules import is_final_error
-
-T = TypeVar("T")
 
 ATTEMPT_SECONDS: Final = 1.0  # delay before trying the next member; equal to the shortest election timeout
 ATTEMPTS_MIN: Final = 4  # an attempt that has used 1/ATTEMPTS_MIN of the call's timeout counts as slow
@@ -82,7 +80,7 @@ class Hedge:
         self._pool = pool
         self._timer_key = pool.timers.add(self, start_at)  # calls `expire` at that time
 
-    async def race(self, first_attempt: Awaitable[T]) -> T:
+    async def race[T](self, first_attempt: Awaitable[T]) -> T:
         """Return or raise the outcome of whichever attempt settles the call."""
         try:
             response = await first_attempt

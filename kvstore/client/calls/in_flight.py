@@ -11,7 +11,7 @@ from collections import OrderedDict
 from collections.abc import Awaitable, Callable
 from contextvars import ContextVar
 from functools import cached_property
-from typing import Final, TypeVar, final
+from typing import Final, final
 
 from kvstore.client.errors import ClientError, DeadlineExceeded, NotConnected
 from kvstore.rpc.wire.deadlines import BUCKET_SECONDS, Deadlines
@@ -21,7 +21,6 @@ CALLS_MAX: Final = 1000  # as many as one log entry takes
 SENDING_SHARE: Final = 0.9
 NOT_SENT: Final = "the request was not sent, because the deadline expired behind the client's other calls"
 
-T = TypeVar("T")
 
 _place: ContextVar[tuple[CallsInFlight, object] | None] = ContextVar("kvstore place", default=None)
 
@@ -63,7 +62,7 @@ class CallsInFlight:
     def _deadlines(self) -> Deadlines:
         return Deadlines(asyncio.get_running_loop())
 
-    async def run(self, call: Callable[[float], Awaitable[T]], timeout: float) -> T:
+    async def run[T](self, call: Callable[[float], Awaitable[T]], timeout: float) -> T:
         """Make a call in its turn, with what is left of its timeout."""
         place = object()
         try:

@@ -7,9 +7,6 @@ A loop that outlasts its key goes on with a new one, so its write must be fenced
 from collections.abc import Awaitable, Callable
 from contextvars import ContextVar
 from dataclasses import dataclass, field
-from typing import TypeVar
-
-T = TypeVar("T")
 
 
 @dataclass(slots=True)
@@ -24,7 +21,7 @@ class Kept:
 kept_keys: ContextVar[Kept | None] = ContextVar("kvstore kept keys", default=None)
 
 
-def keeping_keys(write: Callable[[], Awaitable[T]]) -> Callable[[], Awaitable[T]]:
+def keeping_keys[T](write: Callable[[], Awaitable[T]]) -> Callable[[], Awaitable[T]]:
     """Wrap `write`, so that equal requests get the same idempotency key, however often it is called.
 
     Plain puts and unconditional completions are not covered, since they may be sent in a batch.

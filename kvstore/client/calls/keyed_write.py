@@ -16,7 +16,7 @@ from kvstore.client.calls.endpoints import EndpointPool
 from kvstore.client.calls.hedge import slow_seconds
 from kvstore.client.calls.idempotency import KeySource
 from kvstore.client.calls.kinds import Write
-from kvstore.client.calls.methods import Method, Q, R
+from kvstore.client.calls.methods import Method
 from kvstore.client.calls.retry_rules import is_final_error, is_temporary
 from kvstore.client.errors import (
     CLIENT_CLOSED,
@@ -43,7 +43,7 @@ NOT_SUPPORTED: Final = (
 
 
 @final
-class KeyedWrite(Write[Q, R]):
+class KeyedWrite[Q, R](Write[Q, R]):
     """A write with a generated idempotency key, or with the program's `own_key`. Each attempt has three steps:
 
     1. If in doubt, query whether the cluster supports keys (`_query_and_attempt`).

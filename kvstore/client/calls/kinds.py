@@ -13,7 +13,7 @@ from kvstore.client.calls.attempts import RetriedCall
 from kvstore.client.calls.endpoint import Connection, Endpoint
 from kvstore.client.calls.endpoints import EndpointPool
 from kvstore.client.calls.idempotency import KeySource
-from kvstore.client.calls.methods import Method, Q, R
+from kvstore.client.calls.methods import Method
 from kvstore.client.calls.statuses import to_client_error
 from kvstore.client.errors import ClientError, DeadlineExceeded, Unavailable
 
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from grpc.aio import AioRpcError
 
 
-class SmallRead(RetriedCall[Q, R]):
+class SmallRead[Q, R](RetriedCall[Q, R]):
     """A read that is cheap to serve."""
 
     is_prompt = True  # a healthy member responds at once
@@ -30,7 +30,7 @@ class SmallRead(RetriedCall[Q, R]):
 
 
 @final
-class Renewal(SmallRead[Q, R]):
+class Renewal[Q, R](SmallRead[Q, R]):
     """A single renewal of a lease."""
 
     def _connection(self, endpoint: Endpoint) -> Connection:
@@ -38,7 +38,7 @@ class Renewal(SmallRead[Q, R]):
 
 
 @final
-class LongPoll(RetriedCall[Q, R]):
+class LongPoll[Q, R](RetriedCall[Q, R]):
     """A read that waits for an event.
 
     Many such reads may be waiting at once in a healthy cluster, so they check for a hung member less often.
@@ -49,7 +49,7 @@ class LongPoll(RetriedCall[Q, R]):
     saves_time_for_retry = False  # the event may take the whole timeout
 
 
-class Write(RetriedCall[Q, R]):
+class Write[Q, R](RetriedCall[Q, R]):
     """A write. If it fails, the error's `outcome_unknown` is True if any of its attempts may have been applied."""
 
     is_write = True

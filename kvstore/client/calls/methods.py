@@ -2,21 +2,18 @@
 
 import sys
 from collections.abc import Awaitable
-from typing import Any, Protocol, TypeAlias, TypeVar
-
-Q = TypeVar("Q", contravariant=True)  # a request  # noqa: PLC0105
-R = TypeVar("R", covariant=True)  # its response  # noqa: PLC0105
+from typing import Any, Protocol, TypeAlias
 
 Headers: TypeAlias = list[tuple[str, str]] | None
 
 
-class Method(Protocol[Q, R]):
+class Method[Q, R](Protocol):  # Q is the request, and R its response
     """An RPC of one member's stub."""
 
     def __call__(self, request: Q, /, *, timeout: float, metadata: Headers) -> Awaitable[R]: ...
 
 
-def with_header(method: Method[Q, R], header: tuple[str, str]) -> Method[Q, R]:
+def with_header[Q, R](method: Method[Q, R], header: tuple[str, str]) -> Method[Q, R]:
     """Return a method that also sends this header."""
 
     def call(request: Q, /, *, metadata: Headers, **options: Any) -> Awaitable[R]:

@@ -13,7 +13,7 @@
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 from contextlib import suppress
-from typing import Any, Final, TypeVar, final
+from typing import Any, Final, final
 
 from kvstore.client.calls.credentials import TokenFile
 from kvstore.client.calls.endpoint import LOGIN_SECONDS, Connection, Endpoint
@@ -26,8 +26,6 @@ from kvstore.client.calls.statuses import rpc_error, to_client_error
 from kvstore.client.errors import ClientError, NotConnected, QuotaExceeded, RateLimited, Unavailable, UpgradeRequired
 from kvstore.common.reserved import FREQUENT, HEARTBEAT_SECONDS, HEARTBEATS
 from kvstore.errors import Code, Reason
-
-T = TypeVar("T")
 
 # An interruption is reported as an outage only after this long. A proxy's reset or an election takes less time.
 OUTAGE_SECONDS: Final = 2.0
@@ -233,7 +231,7 @@ class Resumption:
         return _now() < first_refused_at + LATE_TOKEN_SECONDS
 
 
-async def requests_from(outbox: asyncio.Queue[T]) -> AsyncIterator[T]:
+async def requests_from[T](outbox: asyncio.Queue[T]) -> AsyncIterator[T]:
     while True:
         yield await outbox.get()
 

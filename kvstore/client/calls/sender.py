@@ -26,7 +26,7 @@ from kvstore.client.calls.idempotency import NO_LIMITS, KeySource, Limits, check
 from kvstore.client.calls.in_flight import CallsInFlight
 from kvstore.client.calls.keyed_write import KeyedWrite
 from kvstore.client.calls.kinds import LongPoll, Renewal, SmallRead
-from kvstore.client.calls.methods import Headers, Method, Q, R
+from kvstore.client.calls.methods import Headers, Method
 from kvstore.client.calls.put_batches import PutBatcher
 from kvstore.client.calls.stream import Stream
 from kvstore.pb.peer_pb2 import FeaturesRequest
@@ -69,7 +69,7 @@ class Calls:
             await self.read_small(lambda endpoint: partial(refresh, endpoint), FeaturesRequest(), timeout)
         return self._features.is_supported
 
-    def read(
+    def read[Q, R](
         self,
         method: Callable[[Endpoint], Method[Q, R]],
         request: Q,
@@ -83,25 +83,25 @@ class Calls:
             self._pool.pinned_to(endpoint), method, request, timeout or self.timeout, self._dial_timeout
         ).run()
 
-    def read_small(
+    def read_small[Q, R](
         self, method: Callable[[Endpoint], Method[Q, R]], request: Q, timeout: float | None
     ) -> Coroutine[Any, Any, R]:
         """Send a read that is cheap for a member. If the member is slow, also send the read to the next member."""
         return self._call_in_turn(SmallRead, method, request, timeout, is_idempotent=True)
 
-    def renew(
+    def renew[Q, R](
         self, method: Callable[[Endpoint], Method[Q, R]], request: Q, timeout: float | None
     ) -> Coroutine[Any, Any, R]:
         """Send a lease's renewal, ahead of the calls that wait for their turn. `method` must use `for_renewals`."""
         return Renewal(self._pool, method, request, timeout or self.timeout, self._dial_timeout).run()
 
-    def long_poll(
+    def long_poll[Q, R](
         self, method: Callable[[Endpoint], Method[Q, R]], request: Q, timeout: float | None
     ) -> Coroutine[Any, Any, R]:
         """Send a read that waits for an event."""
         return self._dispatcher.call(LongPoll, method, request, timeout or self.timeout, is_idempotent=True)
 
-    def mutate(
+    def mutate[Q, R](
         self, method: Callable[[Endpoint], Method[Q, R]], request: Q, timeout: float | None, own_key: str | None = None
     ) -> Coroutine[Any, Any, R]:
         """Send a write that is applied at most once. `own_key` is the program's idempotency key, if it has one."""
@@ -122,7 +122,7 @@ class Calls:
         before_write.get()()
         return self._in_flight.run(partial(self._put_batcher.put, key, value), timeout or self.timeout)
 
-    def repeat(
+    def repeat[Q, R](
         self, method: Callable[[Endpoint], Method[Q, R]], request: Q, timeout: float | None
     ) -> Coroutine[Any, Any, R]:
         """Send an idempotent write, which is retried even if the cluster does not support idempotency keys."""
@@ -130,7 +130,7 @@ class Calls:
         write_class = self._dispatcher.write_class(request, is_idempotent=True)
         return self._call_in_turn(write_class, method, request, timeout, is_idempotent=True)
 
-    def _call_in_turn(
+    def _call_in_turn[Q, R](
         self,
         call_class: type[RetriedCall[Q, R]],
         method: Callable[[Endpoint], Method[Q, R]],

@@ -8,7 +8,7 @@ resumes after the last key on another member.
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable
 from contextlib import aclosing
 from dataclasses import dataclass, field
-from typing import Any, Generic, TypeVar, final
+from typing import Any, final
 
 from kvstore.client.calls import Calls, Stream
 from kvstore.client.calls.endpoint import Endpoint
@@ -17,8 +17,6 @@ from kvstore.client.history.missing import Report
 from kvstore.client.range_streams import RangeCursor
 from kvstore.client.types import KeyValue
 from kvstore.pb import history_pb2 as pb
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,7 +37,7 @@ class Difference:
 
 
 @final
-class Past(Generic[T]):
+class Past[T]:
     """A stream of past keys or of differences, in key order. It can be iterated once."""
 
     def __init__(

@@ -14,7 +14,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack, suppress
 from types import TracebackType
-from typing import Final, Self, TypeVar
+from typing import Final, Self
 from weakref import WeakValueDictionary
 
 from kvstore.client.calls import with_header
@@ -29,8 +29,6 @@ from kvstore.pb.rpc_pb2 import LeaseGrantRequest
 
 SESSION_TTL: Final = 60  # seconds, as in etcd
 RETRY_SECONDS: Final = 0.1
-
-T = TypeVar("T")
 
 
 class SessionLeaseNotFound(SessionExpired, LeaseNotFound):
@@ -198,7 +196,7 @@ class Session:
             await self._kept.lost()
             self._see_loss()
 
-    async def run(self, work: Awaitable[T]) -> T:
+    async def run[T](self, work: Awaitable[T]) -> T:
         """Return the result of `work`, or cancel it and raise `SessionExpired` as soon as the session is lost."""
         task = asyncio.ensure_future(work)
         lost = asyncio.ensure_future(self._wait_until_lost())
@@ -222,7 +220,7 @@ class Session:
         if self._kept is not None:
             await self._kept.lost()
 
-    async def retry(self, call: Callable[[], Awaitable[T]]) -> T:
+    async def retry[T](self, call: Callable[[], Awaitable[T]]) -> T:
         """Retry an idempotent call until a member responds. Raises `SessionExpired` if the session is lost first.
 
         Each try is a new call with a new idempotency key, so a write must be harmless to apply twice.
@@ -233,7 +231,7 @@ class Session:
             self._see_loss()
             raise
 
-    async def _retry(self, call: Callable[[], Awaitable[T]]) -> T:
+    async def _retry[T](self, call: Callable[[], Awaitable[T]]) -> T:
         """Like `retry`, but this leaves a loss unseen."""
         while True:
             try:

@@ -37,7 +37,6 @@ from kvstore.client.sync.wrappers import (
 )
 from kvstore.client.tasks import TaskCalls
 from kvstore.client.types import Bytes, GetResult
-from kvstore.client.view import T
 from kvstore.common.client_urls import default_endpoints
 from kvstore.rpc import ChannelTls
 
@@ -210,7 +209,7 @@ class SyncClient(Blocking[Client], FixedSettings):
     @overload
     def view(self, prefix: Bytes) -> SyncView[Mapping[str, bytes]]: ...
     @overload
-    def view(self, prefix: Bytes, model: type[T]) -> SyncView[T]: ...
+    def view[T](self, prefix: Bytes, model: type[T]) -> SyncView[T]: ...
     def view(self, prefix: Bytes, model: Any = None) -> SyncView[Any]:
         """Return a live view of a prefix, which a `with` block opens. The arguments are those of `Client.view`."""
         return SyncView(self._fork_safe_target.view(prefix, model))

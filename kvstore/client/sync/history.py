@@ -6,16 +6,13 @@ Each class wraps an asyncio object, its `_target`, which lives on the event loop
 """
 
 from collections.abc import Iterator
-from typing import Generic, TypeVar
 
 from kvstore.client.history import Difference, Differences, Past, PastKeys
 from kvstore.client.sync.wrappers import Blocking, iterate
 from kvstore.client.types import KeyValue
 
-T = TypeVar("T")
 
-
-class SyncPast(Blocking[Past[T]], Generic[T]):
+class SyncPast[T](Blocking[Past[T]]):
     """A stream of past keys or of differences, in key order. It can be iterated once."""
 
     @property

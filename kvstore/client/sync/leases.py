@@ -10,7 +10,7 @@ import asyncio
 import threading
 from collections.abc import Callable, Coroutine, Iterator
 from functools import partial
-from typing import Any, Generic, Protocol, TypeVar
+from typing import Any, Protocol
 
 from kvstore.client.keep_alive import KeepAlive
 from kvstore.client.recipes.callers import identify
@@ -30,11 +30,7 @@ class _CanBeLost(Protocol):
     async def __aexit__(self, kind: Any, error: Any, traceback: Any) -> None: ...
 
 
-L = TypeVar("L", bound=_CanBeLost)
-H = TypeVar("H", bound=LockBase)
-
-
-class _Leased(BlockingContext[L], Generic[L]):
+class _Leased[L: _CanBeLost](BlockingContext[L]):
     """The base of wrappers whose target depends on a lease."""
 
     @property
@@ -78,7 +74,7 @@ class SyncSession(_Leased[Session]):
         return self._target.lease
 
 
-class _Held(_Leased[H]):
+class _Held[H: LockBase](_Leased[H]):
     """The base of locks and elections. Each call is a new task on the loop, so the thread stands for the caller."""
 
     def _entering(self, target: LockBase) -> Callable[[], Coroutine[Any, Any, object]]:

@@ -11,7 +11,7 @@ Each class wraps an asyncio object, its `_target`, which lives on the event loop
 import asyncio
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
-from typing import Any, TypeVar
+from typing import Any
 
 from kvstore.client.consumer import Consumer
 from kvstore.client.errors import ClientError, WatchCanceled
@@ -19,10 +19,8 @@ from kvstore.client.subscription import Subscription
 from kvstore.client.sync.wrappers import BlockingContext, blocking
 from kvstore.client.topics.gaps import PendingGap
 from kvstore.client.types import Change, Event, Message, WatchResponse
-from kvstore.client.view import T, View
+from kvstore.client.view import View
 from kvstore.client.watch import Watch
-
-_C = TypeVar("_C", Consumer, Subscription)
 
 
 class SyncWatch(BlockingContext[Watch]):
@@ -58,7 +56,7 @@ class SyncWatch(BlockingContext[Watch]):
         self._loop_thread.call(self._target.close)
 
 
-class SyncView(BlockingContext[View[T]]):
+class SyncView[T](BlockingContext[View[T]]):
     """The blocking form of `View`, with the same attributes and methods. Threads can share it."""
 
     value: T
@@ -80,7 +78,7 @@ class SyncView(BlockingContext[View[T]]):
                 yield (value := self.changed(value))
 
 
-class _Consuming(BlockingContext[_C]):
+class _Consuming[C: (Consumer, Subscription)](BlockingContext[C]):
     """The base of wrappers whose target opens a tracing span around the handling of each message."""
 
     def __exit__(self, *error: Any) -> None:

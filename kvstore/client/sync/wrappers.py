@@ -20,27 +20,19 @@ from dataclasses import dataclass
 from functools import wraps
 from inspect import signature
 from types import TracebackType
-from typing import Any, Concatenate, Final, Generic, ParamSpec, Self, TypeVar, cast
+from typing import Any, Concatenate, Final, Self, cast
 
 from kvstore.client.background_loop import LoopThread, ProcessState, loop_thread
 from kvstore.client.logs import caller_context
 
-A = TypeVar("A")  # the asynchronous object
-P = ParamSpec("P")  # the parameters of its method
-R = TypeVar("R")  # the result of that method
-S = TypeVar("S")  # the blocking form of that result
-A_co = TypeVar("A_co", covariant=True)
-F = TypeVar("F", bound=Callable[..., Any])
-C_co = TypeVar("C_co", bound=AbstractAsyncContextManager[Any], covariant=True)
-
 READ_AHEAD_MAX: Final = 100
 
 
-class Blocking(Generic[A_co]):
+class Blocking[A]:
     """Base class of blocking wrappers around an object that lives on the background loop."""
 
     # `make` recreates `target` in a forked child. Without `make`, only the parent process can use this wrapper.
-    def __init__(self, target: A_co, make: Callable[[], A_co] | None = None) -> None:
+    def __init__(self, target: A, make: Callable[[], A] | None = None) -> None:
         self._forks = ProcessState.forks
         self._target = target
         self._make = make
@@ -50,7 +42,7 @@ class Blocking(Generic[A_co]):
         """Whether the wrapped object was created by a parent process, before a fork."""
         return self._forks != ProcessState.forks
 
-    def _reach(self) -> tuple[LoopThread, A_co]:
+    def _reach(self) -> tuple[LoopThread, A]:
         """Return the background loop and the wrapped object. A forked child first recreates the object."""
         if self._is_inherited:
             if self._make is None:
@@ -70,13 +62,15 @@ class Blocking(Generic[A_co]):
         return thread
 
     @property
-    def _fork_safe_target(self) -> A_co:
+    def _fork_safe_target(self) -> A:
         """The wrapped object, recreated first if this process has inherited it. `_target` skips that check."""
         _, target = self._reach()
         return target
 
 
-def blocking(method: Callable[Concatenate[A, P], Coroutine[Any, Any, R]]) -> Callable[Concatenate[Blocking[A], P], R]:
+def blocking[A, **P, R](
+    method: Callable[Concatenate[A, P], Coroutine[Any, Any, R]],
+) -> Callable[Concatenate[Blocking[A], P], R]:
     """Wrap a coroutine method so that it blocks until the result is available."""
 
     @named_like(method)
@@ -87,7 +81,7 @@ def blocking(method: Callable[Concatenate[A, P], Coroutine[Any, Any, R]]) -> Cal
     return wrapper
 
 
-def named_like(method: Callable[..., Any], return_type: Any = None) -> Callable[[F], F]:
+def named_like[F: Callable[..., Any]](method: Callable[..., Any], return_type: Any = None) -> Callable[[F], F]:
     """Copy the name, signature and docstring of `method` to the decorated function."""
 
     def decorate(function: F) -> F:
@@ -100,7 +94,7 @@ def named_like(method: Callable[..., Any], return_type: Any = None) -> Callable[
     return decorate
 
 
-class BlockingContext(Blocking[C_co]):
+class BlockingContext[C: AbstractAsyncContextManager[Any]](Blocking[C]):
     """A blocking wrapper around an async context manager."""
 
     def __enter__(self) -> Self:
@@ -134,7 +128,7 @@ class BlockingContext(Blocking[C_co]):
             loop_thread().clean_up(self._target.__aexit__(kind, error, traceback))
 
 
-def with_shortcut(
+def with_shortcut[A, **P, R](
     method: Callable[Concatenate[A, P], Coroutine[Any, Any, R]], run: Callable[..., R]
 ) -> Callable[Concatenate[Blocking[A], P], R]:
     """Like `blocking`, but the wrapper calls `run(thread, target, *args, **kwargs)` in place of `method`."""
@@ -146,7 +140,7 @@ def with_shortcut(
     return wrapper
 
 
-def iterating(
+def iterating[A, **P, R](
     method: Callable[Concatenate[A, P], AsyncIterator[R]],
 ) -> Callable[Concatenate[Blocking[A], P], Iterator[R]]:
     """Wrap a method that returns an async iterator so that it returns a blocking iterator."""
@@ -159,7 +153,7 @@ def iterating(
     return wrapper
 
 
-def wrapping_result(
+def wrapping_result[A, **P, R, S](
     method: Callable[Concatenate[A, P], R], result_class: Callable[[R], S]
 ) -> Callable[Concatenate[Blocking[A], P], S]:
     """Wrap a non-async method so that it returns its result wrapped in `result_class`."""
@@ -171,7 +165,7 @@ def wrapping_result(
     return wrapper
 
 
-def blocking_wrapping_result(
+def blocking_wrapping_result[A, **P, R, S](
     method: Callable[Concatenate[A, P], Coroutine[Any, Any, R]], result_class: Callable[[R], S]
 ) -> Callable[Concatenate[Blocking[A], P], S]:
     """Like `blocking`, but also wrap the method's result in `result_class`."""
@@ -184,7 +178,7 @@ def blocking_wrapping_result(
     return wrapper
 
 
-def iterate(thread: LoopThread, items: AsyncIterator[R]) -> Iterator[R]:
+def iterate[R](thread: LoopThread, items: AsyncIterator[R]) -> Iterator[R]:
     """Iterate over `items` outside the loop's thread. Items are read ahead, because waking a thread is slow."""
     queue: asyncio.Queue[object] = asyncio.Queue(READ_AHEAD_MAX)
 

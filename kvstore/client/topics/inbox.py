@@ -30,7 +30,6 @@ from kvstore.client.topics.failures import error_text
 from kvstore.client.topics.gaps import PendingGap
 from kvstore.client.topics.options import OnGap
 from kvstore.client.topics.receiver import BufferedGap, Receiver
-from kvstore.client.topics.throttling import T
 from kvstore.client.types import Message
 from kvstore.common.queues.task_rules import runs_at_most_once
 from kvstore.pb.tasks_pb2 import TaskAttempt
@@ -235,7 +234,7 @@ class Inbox:
         """Record that a message's handler has succeeded, so that a later exception is not blamed on the message."""
         self.receiver.handling_tokens.discard(token)
 
-    async def await_acknowledgement(self, tokens: list[int], call: Awaitable[T]) -> T:
+    async def await_acknowledgement[T](self, tokens: list[int], call: Awaitable[T]) -> T:
         """Await `call`, an acknowledgement. If it is slow, ask the cluster to suspend these messages' run timeouts."""
         if self.receiver.stream is None or not self.receiver.session.run_timeout:
             return await call

@@ -20,7 +20,7 @@ from kvstore.client.errors import ClientError
 from kvstore.client.keep_alive import KeepAlive
 from kvstore.client.kv import KeysAndLeases
 from kvstore.client.lease import LeaseCalls
-from kvstore.client.recipes.session import RETRY_SECONDS, Session, T
+from kvstore.client.recipes.session import RETRY_SECONDS, Session
 from kvstore.client.topics.throttling import retry_rate_limited
 
 # Stop renewing the lease if a handler blocks the event loop for this long. A `run_timeout` overrides this limit.
@@ -111,7 +111,7 @@ class SubscriptionSession(Session):
     async def _grant(self) -> int:
         return await retry_rate_limited(super()._grant)
 
-    async def _retry(self, call: Callable[[], Awaitable[T]]) -> T:
+    async def _retry[T](self, call: Callable[[], Awaitable[T]]) -> T:
         return await super()._retry(lambda: retry_rate_limited(call))
 
     async def pause(self) -> None:

@@ -1,12 +1,11 @@
 """The OpenTelemetry spans of the messages that a consumer or an ordered subscriber handles."""
 
 from collections.abc import AsyncIterator, Iterator, Sequence
-from typing import Any, Final, NamedTuple, TypeVar, final
+from typing import Any, Final, NamedTuple, final
 
 from kvstore.client.tracing import Span, set_error, start_processing, tracer
 from kvstore.client.types import Change, Message
 
-M = TypeVar("M", Message, Change, list[Message])
 _DELIVERY: Final = "kvstore.delivery"  # the key, in an OpenTelemetry context, of the message that is being handled
 
 
@@ -31,13 +30,13 @@ class ConsumerSpans:
         self._attributes = {attribute: name}
         self._open_spans: dict[int, Span] = {}  # by the id() of the message
 
-    def around(self, items: Iterator[M]) -> Iterator[M]:
+    def around[M: (Message, Change, list[Message])](self, items: Iterator[M]) -> Iterator[M]:
         return items if tracer() is None else self._around(items)
 
-    def around_async(self, items: AsyncIterator[M]) -> AsyncIterator[M]:
+    def around_async[M: (Message, Change, list[Message])](self, items: AsyncIterator[M]) -> AsyncIterator[M]:
         return items if tracer() is None else self._around_async(items)
 
-    def _around(self, items: Iterator[M]) -> Iterator[M]:
+    def _around[M: (Message, Change, list[Message])](self, items: Iterator[M]) -> Iterator[M]:
         self._end_abandoned_span()
         for item in items:
             self._begin_span(item)
@@ -45,7 +44,7 @@ class ConsumerSpans:
             self.restore_context()
             self._end_span(id(item))
 
-    async def _around_async(self, items: AsyncIterator[M]) -> AsyncIterator[M]:
+    async def _around_async[M: (Message, Change, list[Message])](self, items: AsyncIterator[M]) -> AsyncIterator[M]:
         self._end_abandoned_span()
         async for item in items:
             self._begin_span(item)

@@ -2,7 +2,7 @@
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from typing import Final, TypeVar
+from typing import Final
 
 from kvstore.client.calls.endpoints import with_jitter
 from kvstore.client.errors import RateLimited
@@ -10,11 +10,10 @@ from kvstore.client.logs import Logger
 
 log = Logger(__name__)
 
-T = TypeVar("T")
 FIRST_LOGGED_TRY: Final = 8  # a shorter wait is ordinary under a rate limit
 
 
-async def retry_rate_limited(call: Callable[[], Awaitable[T]]) -> T:
+async def retry_rate_limited[T](call: Callable[[], Awaitable[T]]) -> T:
     """Repeat an idempotent call for as long as it is rate limited. Log the reason at try 8, 16, 32 and so on."""
     tries = 0
     while True:

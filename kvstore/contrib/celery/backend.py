@@ -4,7 +4,7 @@ import math
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Sequence
 from contextlib import closing
 from functools import partial
-from typing import Any, Final, TypeAlias, TypeVar, cast
+from typing import Any, Final, TypeAlias, cast
 from urllib.parse import quote
 
 from celery import exceptions, states
@@ -22,7 +22,6 @@ from kvstore.contrib.celery import callers, clients, outcomes, results, urls
 from kvstore.contrib.celery.chords import Chord, Header
 from kvstore.contrib.celery.options import Options
 
-R = TypeVar("R")
 Meta: TypeAlias = dict[str, Any]  # Celery's record of a task's state and result
 
 CHORD_SECONDS: Final = 7 * 86_400  # how long an unfinished chord is kept by default
@@ -60,7 +59,7 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
     def exception_safe_to_retry(self, exc: BaseException) -> bool:
         return clients.is_outage(exc)
 
-    def _call(self, call: Callable[[Client], Coroutine[Any, Any, R]]) -> R:
+    def _call[R](self, call: Callable[[Client], Coroutine[Any, Any, R]]) -> R:
         """Run an idempotent call of the client, and repeat it during an outage as the retry policy says."""
 
         def delay_or_raise(error: ClientError, intervals: Iterator[float], _retries: int) -> float:
@@ -103,7 +102,7 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
     def expire(self, key: bytes, value: float | None) -> None:
         self._write(lambda client: client.expire(key, value or None))  # 0 removes the TTL
 
-    def _store_result(
+    def _store_result[R](
         self, task_id: str, result: R, state: str, traceback: str | None = None, request: Any = None, **_: Any
     ) -> R:
         """Store a task's state, unless a success is already stored. Storing the first state takes only one request."""
@@ -140,7 +139,7 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
     def mark_as_retry(self, task_id: str, *args: Any, **kwargs: Any) -> Any:
         return self._record(task_id, partial(super().mark_as_retry, task_id, *args, **kwargs))
 
-    def _record(self, task_id: str, mark: Callable[[], R]) -> R | None:
+    def _record[R](self, task_id: str, mark: Callable[[], R]) -> R | None:
         if not callers.is_called_by_worker(self):
             return mark()
         with outcomes.deferring(task_id):

@@ -3,7 +3,7 @@
 import time
 from collections.abc import Callable, Coroutine
 from functools import cache
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from celery._state import get_current_worker_task
 
@@ -14,15 +14,13 @@ from kvstore.client.errors import ClientError, NoSpace, Overloaded, QuotaExceede
 from kvstore.client.logs import Logger
 from kvstore.contrib.celery import callers, outcomes
 
-R = TypeVar("R")
-
 RETRY_SECONDS: Final = 0.2
 TASK_RETRY_SECONDS: Final = 1.0
 
 log = Logger(__name__)
 
 
-def run(url: str, call: Callable[[Client], Coroutine[Any, Any, R]], *, is_result: bool = False) -> R:
+def run[R](url: str, call: Callable[[Client], Coroutine[Any, Any, R]], *, is_result: bool = False) -> R:
     """Run an idempotent call with the URL's client on the process's background loop, and return its result.
 
     Inside a task, the call is retried through any outage, and work under way also while the store is full. If it

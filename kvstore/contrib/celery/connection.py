@@ -5,7 +5,7 @@ import os
 import time
 from collections.abc import Callable, Coroutine
 from functools import partial
-from typing import Any, Final, NamedTuple, TypeVar, final
+from typing import Any, Final, NamedTuple, final
 
 from kvstore.client import Client
 from kvstore.client.errors import ClientError
@@ -15,8 +15,6 @@ from kvstore.contrib.celery.exchanges import Binding
 from kvstore.contrib.celery.inbox import Inbox
 from kvstore.contrib.celery.options import Options
 from kvstore.contrib.celery.temporary import TemporaryQueue
-
-R = TypeVar("R")
 
 # The time after which deliveries yield to Celery's event loop. Celery sends acknowledgements only between iterations of
 # that loop, and its solo pool runs tasks inside a delivery.
@@ -55,7 +53,7 @@ class Connection:
             self._inbox = Inbox()
         return self._inbox
 
-    def call(self, action: str, call: Callable[[Client], Coroutine[Any, Any, R]]) -> R:
+    def call[R](self, action: str, call: Callable[[Client], Coroutine[Any, Any, R]]) -> R:
         """Run a call of the client. `action` describes it in an error."""
         try:
             return clients.run(self.url, call)

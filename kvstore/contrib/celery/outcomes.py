@@ -14,14 +14,12 @@ from dataclasses import dataclass, field
 from functools import cache
 from queue import Queue
 from threading import Event, Thread
-from typing import Any, Final, TypeVar, final
+from typing import Any, Final, final
 
 from celery.signals import worker_shutdown
 from celery.worker import state
 
 from kvstore.client.logs import Logger
-
-R = TypeVar("R")
 
 WAIT_SECONDS: Final = 1.0
 
@@ -55,7 +53,7 @@ def deferring(task_id: str) -> Iterator[None]:
         _task_id.reset(token)
 
 
-def write(request: Callable[[], R], then: Callable[[R], object] | None = None) -> None:
+def write[R](request: Callable[[], R], then: Callable[[R], object] | None = None) -> None:
     """Make a request, and pass its response to `then`. Inside `deferring`, both may be left to the recorder."""
     task_id = _task_id.get()
     if task_id is not None:

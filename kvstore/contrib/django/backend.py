@@ -8,7 +8,7 @@ import time
 from collections.abc import Iterator, Mapping, Sequence
 from datetime import timedelta
 from functools import cached_property, partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from asgiref.sync import sync_to_async
 from django.apps import apps
@@ -28,8 +28,6 @@ from kvstore.contrib.django.transactions import defer_until_commit, is_deferred,
 from kvstore.contrib.errors import also_as
 from kvstore.pb.tasks_pb2 import Task
 from kvstore.tasks.options import task_template
-
-T = TypeVar("T")
 
 APP: Final = "kvstore.contrib.django"
 
@@ -55,7 +53,7 @@ class KvstoreBackend(BaseTaskBackend):
         # Django documents that `run_after` may be a timedelta, but its own validation fails on one.
         super().validate_task(_with_absolute_time(task))
 
-    def enqueue(self, task: base.Task[..., T], args: Sequence[Any], kwargs: Mapping[str, Any]) -> base.TaskResult[T]:
+    def enqueue[T](self, task: base.Task[..., T], args: Sequence[Any], kwargs: Mapping[str, Any]) -> base.TaskResult[T]:
         message, result = self._prepare(task, args, kwargs)
         send = partial(self._send_after_commit, message, result)
         if self.settings.enqueue_on_commit and defer_until_commit(message, send):
@@ -64,7 +62,7 @@ class KvstoreBackend(BaseTaskBackend):
         signals.task_enqueued.send(type(self), task_result=result)
         return result
 
-    async def aenqueue(
+    async def aenqueue[T](
         self, task: base.Task[..., T], args: Sequence[Any], kwargs: Mapping[str, Any]
     ) -> base.TaskResult[T]:
         message, result = self._prepare(task, args, kwargs)
@@ -126,7 +124,7 @@ class KvstoreBackend(BaseTaskBackend):
             return True
         return not set(self.queues).isdisjoint(other.queues)
 
-    def _prepare(
+    def _prepare[T](
         self, task: base.Task[..., T], args: Sequence[Any], kwargs: Mapping[str, Any]
     ) -> tuple[Task, base.TaskResult[T]]:
         """Return the message to submit, and a result that shows the arguments as a worker will decode them."""
@@ -166,6 +164,6 @@ def _refuse_deferred(id_: str) -> None:
         raise exceptions.TaskResultDoesNotExist(f"the task {id_} is not sent until its SQL transaction commits")
 
 
-def _with_absolute_time(task: base.Task[..., T]) -> base.Task[..., T]:
+def _with_absolute_time[T](task: base.Task[..., T]) -> base.Task[..., T]:
     run_after: object = task.run_after
     return task.using(run_after=timezone.now() + run_after) if isinstance(run_after, timedelta) else task

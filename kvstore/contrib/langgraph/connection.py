@@ -1,16 +1,14 @@
 """Lets the blocking and the asynchronous methods of a backend share one implementation."""
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
-from typing import Generic, TypeAlias, TypeVar
+from typing import TypeAlias
 
 from kvstore.client import Client, SyncClient
 
-R = TypeVar("R")
-S = TypeVar("S")
 Cluster: TypeAlias = str | Sequence[str] | SyncClient
 
 
-class Connection(Generic[S]):
+class Connection[S]:
     """Runs coroutines on the background loop of a `SyncClient`, which any thread, loop or forked process can use.
 
     storage: the class that reads and writes the keys under `prefix`. Each call receives an instance of that class.
@@ -25,28 +23,28 @@ class Connection(Generic[S]):
         self._storage = storage
         self._prefix = prefix
 
-    def run(self, call: Callable[[S], Awaitable[R]]) -> R:
+    def run[R](self, call: Callable[[S], Awaitable[R]]) -> R:
         thread, client = self._client._reach()
         return thread.run(self._call(call, client))
 
-    async def arun(self, call: Callable[[S], Awaitable[R]]) -> R:
+    async def arun[R](self, call: Callable[[S], Awaitable[R]]) -> R:
         thread, client = self._client._reach()
         return await thread.run_async(self._call(call, client))
 
-    def iterate(self, call: Callable[[S], AsyncIterator[R]]) -> Iterator[R]:
+    def iterate[R](self, call: Callable[[S], AsyncIterator[R]]) -> Iterator[R]:
         """Iterate without reading ahead, because an item may be large."""
         items = self._start_iteration(call)
         while (item := self.run(lambda _: anext(items, None))) is not None:
             yield item
 
-    async def aiterate(self, call: Callable[[S], AsyncIterator[R]]) -> AsyncIterator[R]:
+    async def aiterate[R](self, call: Callable[[S], AsyncIterator[R]]) -> AsyncIterator[R]:
         items = self._start_iteration(call)
         while (item := await self.arun(lambda _: anext(items, None))) is not None:
             yield item
 
-    def _start_iteration(self, call: Callable[[S], AsyncIterator[R]]) -> AsyncIterator[R]:
+    def _start_iteration[R](self, call: Callable[[S], AsyncIterator[R]]) -> AsyncIterator[R]:
         _thread, client = self._client._reach()
         return call(self._storage(client, self._prefix))
 
-    async def _call(self, call: Callable[[S], Awaitable[R]], client: Client) -> R:
+    async def _call[R](self, call: Callable[[S], Awaitable[R]], client: Client) -> R:
         return await call(self._storage(client, self._prefix))

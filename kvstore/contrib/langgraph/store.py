@@ -10,7 +10,7 @@ The item "tea" in the namespace ("users", "ada") is stored like this, with its T
 import json
 from collections.abc import Iterable, Mapping
 from datetime import UTC, datetime
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from langgraph.store.base import (
     BaseStore,
@@ -30,8 +30,6 @@ from kvstore.client.logs import warn
 from kvstore.contrib.key_paths import Scan, folder, map_concurrently, root, segment, text_of
 from kvstore.contrib.langgraph.connection import Cluster, Connection
 from kvstore.contrib.langgraph.filters import fixed_prefix, namespace_matches, value_filter
-
-ItemType = TypeVar("ItemType", bound=Item)
 
 
 class _Stored(NamedTuple):
@@ -123,7 +121,7 @@ class _Items:
         [item] = await self._refresh_and_convert(Item, [_Stored.of(result.kvs[0])], op.refresh_ttl)
         return item
 
-    async def _refresh_and_convert(
+    async def _refresh_and_convert[ItemType: Item](
         self, kind: type[ItemType], matches: list[_Stored], refresh_ttl: bool
     ) -> list[ItemType]:
         """Return the matches as LangGraph's items. With `refresh_ttl`, first restart their TTLs."""
@@ -132,7 +130,7 @@ class _Items:
             await map_concurrently(self._refresh, expiring)
         return [self._convert(kind, stored) for stored in matches]
 
-    def _convert(self, kind: type[ItemType], stored: _Stored) -> ItemType:
+    def _convert[ItemType: Item](self, kind: type[ItemType], stored: _Stored) -> ItemType:
         namespace, key = self._parse_key(stored.kv.key)
         return kind(
             namespace=namespace,

@@ -29,7 +29,7 @@ The credentials in the URI are percent-encoded. Its options can also be given as
 import time
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
-from typing import Any, Concatenate, ParamSpec, TypeVar
+from typing import Any, Concatenate
 from urllib.parse import quote
 
 from limits import storage
@@ -44,9 +44,6 @@ from kvstore.contrib.limits.uris import read_settings
 from kvstore.tasks.connections import Connections
 
 __all__ = ["AsyncKvstoreStorage", "KvstoreStorage"]
-
-P = ParamSpec("P")
-R = TypeVar("R")
 
 
 class AsyncKvstoreStorage(aio.Storage, aio.MovingWindowSupport, aio.SlidingWindowCounterSupport):
@@ -131,7 +128,7 @@ class AsyncKvstoreStorage(aio.Storage, aio.MovingWindowSupport, aio.SlidingWindo
         return SlidingWindow(self._client, self._key(key, "sliding"), period=expiry)
 
 
-def _blocking(
+def _blocking[**P, R](
     method: Callable[Concatenate[AsyncKvstoreStorage, P], Coroutine[Any, Any, R]],
 ) -> Callable[Concatenate[KvstoreStorage, P], R]:
     def call(self: KvstoreStorage, /, *args: P.args, **kwargs: P.kwargs) -> R:

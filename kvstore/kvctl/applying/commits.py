@@ -12,7 +12,7 @@ import warnings
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Final, Self, TypeVar
+from typing import TYPE_CHECKING, Final, Self
 
 from kvstore.client import errors
 from kvstore.client.types import GetResult, TxnResult
@@ -35,10 +35,8 @@ TTL_SECONDS_MIN: Final = 0.001  # the TTL of a key whose deadline has passed sin
 TOO_LARGE: Final = (errors.RequestTooLarge, errors.TooManyOperations)
 CHANGED_MEANWHILE: Final = "a key has changed since the differences were read"
 
-T = TypeVar("T")
 
-
-def batches(items: Iterable[T], size_of: Callable[[T], int]) -> Iterator[list[T]]:
+def batches[T](items: Iterable[T], size_of: Callable[[T], int]) -> Iterator[list[T]]:
     """Group items so that a group fits one request at the default limits."""
     batch: list[T] = []
     batch_bytes = 0

@@ -5,7 +5,7 @@ import os
 import signal
 from collections.abc import Coroutine, Iterator
 from contextlib import AsyncExitStack, contextmanager, suppress
-from typing import TYPE_CHECKING, Annotated, Any, Final, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Annotated, Any, Final, TypeAlias
 
 import typer
 
@@ -22,7 +22,6 @@ if TYPE_CHECKING:
 STOP_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM)
 
 StopSignal: TypeAlias = "asyncio.Future[signal.Signals]"
-T = TypeVar("T")
 
 LOCK_LOST_MESSAGE: Final = "the lock was lost: kvctl could not renew its lease"
 LEADERSHIP_LOST_MESSAGE: Final = "kvctl could not renew its lease: another candidate may now be the leader"
@@ -47,7 +46,7 @@ def _record_first_signal(stop_signal: StopSignal, number: signal.Signals) -> Non
         stop_signal.set_result(number)
 
 
-async def run_unless_stopped(stop_signal: StopSignal, work: Coroutine[Any, Any, T]) -> T:
+async def run_unless_stopped[T](stop_signal: StopSignal, work: Coroutine[Any, Any, T]) -> T:
     """Return the result of `work`. If a signal arrives first, cancel `work` and raise CancelledError."""
     task = asyncio.create_task(work)
     try:

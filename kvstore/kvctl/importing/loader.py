@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable, Iterator
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import chain, pairwise
-from typing import IO, TYPE_CHECKING, Final, TypeVar
+from typing import IO, TYPE_CHECKING, Final
 
 from kvstore.cli.progress import Progress
 from kvstore.client import errors
@@ -27,8 +27,6 @@ if TYPE_CHECKING:
 
 BACKOFF_SECONDS_MAX: Final = 2.0
 EXTRA_KEYS_SHOWN: Final = 20
-
-R = TypeVar("R")
 
 
 @dataclass(slots=True)
@@ -127,7 +125,7 @@ class Import:
         else:
             self._acknowledge(edits, result.header.revision)
 
-    async def _with_retries(self, call: Callable[[], Awaitable[R]]) -> R:
+    async def _with_retries[R](self, call: Callable[[], Awaitable[R]]) -> R:
         """Retry `call` while the cluster is unavailable or overloaded, or the outcome is unknown.
 
         The client retries a write only until its deadline, and not at all with etcd. The import can safely retry for

@@ -8,7 +8,7 @@ entries. A file's `last` is the index of its last entry. The `Coverage` knows wh
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import NamedTuple, TypeVar, final
+from typing import NamedTuple, final
 
 import structlog
 
@@ -24,8 +24,6 @@ from kvstore.store.replica import Replica
 from raft.storage.base import LogStorage
 
 log = structlog.get_logger(__name__)
-
-T = TypeVar("T")
 
 
 class Diverged(Exception):
@@ -128,7 +126,7 @@ class TimelineChecker:
             raise Diverged
         return shipped_fingerprint
 
-    async def _read_or_discard(self, file: Base | Part, read: Callable[[], T]) -> T | None:
+    async def _read_or_discard[T](self, file: Base | Part, read: Callable[[], T]) -> T | None:
         """Return the result of `read`. If the file is unusable, treat it as missing from now on and return None."""
         try:
             return await in_daemon_thread(read)

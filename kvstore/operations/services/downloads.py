@@ -6,7 +6,7 @@ All other streams read the store anew for each message, so their clients may pau
 import asyncio
 import math
 from collections.abc import AsyncGenerator
-from typing import Final, TypeVar
+from typing import Final
 
 import structlog
 
@@ -17,13 +17,12 @@ from kvstore.store.replica import Replica
 
 log = structlog.get_logger(__name__)
 
-T = TypeVar("T")
 
 ERASURE_STALL_SECONDS: Final = 10.0  # used instead of STALL_SECONDS while an erasure waits for the download
 CHECK_SECONDS: Final = 1.0
 
 
-async def until_stalled(replica: Replica, eraser: Eraser, parts: AsyncGenerator[T]) -> AsyncGenerator[T]:
+async def until_stalled[T](replica: Replica, eraser: Eraser, parts: AsyncGenerator[T]) -> AsyncGenerator[T]:
     """Yield from `parts`. If the client stalls, close `parts`, and raise KvError when the client resumes.
 
     A separate task does the closing, because this generator is suspended while the transport waits for the client.

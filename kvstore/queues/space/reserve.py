@@ -91,7 +91,7 @@ class _InFlight:
         done(result)
 
 
-def _subtract(totals: Counter[AnyStr], sizes: Counter[AnyStr]) -> None:
+def _subtract[AnyStr: (bytes, str)](totals: Counter[AnyStr], sizes: Counter[AnyStr]) -> None:
     """Do what `totals -= sizes` does, but visit only the totals that change."""
     for name, size in sizes.items():
         totals[name] -= size

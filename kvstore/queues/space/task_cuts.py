@@ -5,9 +5,7 @@ A *cut* is the number of bytes that a queue gives up.
 
 from collections.abc import Mapping, Sequence
 from itertools import pairwise
-from typing import NamedTuple, TypeVar
-
-Key = TypeVar("Key")
+from typing import NamedTuple
 
 
 class QueueUsage(NamedTuple):
@@ -18,7 +16,7 @@ class QueueUsage(NamedTuple):
     prefixes: Sequence[bytes] = ()
 
 
-def cut_largest_first(sizes: dict[Key, int], needed: int) -> dict[Key, int]:
+def cut_largest_first[Key](sizes: dict[Key, int], needed: int) -> dict[Key, int]:
     """Return how much each size gives up, if the largest are cut down to a common level until `needed` is free.
 
     For example, to free 6 from {a: 10, b: 6, c: 1}, the level is 5 and the result is {a: 5, b: 1}.

@@ -7,7 +7,7 @@ A call is the caller's view of a Stream, whose `code` is None until the call has
 only when a caller needs them, because grpc is slow to load.
 """
 
-from typing import TYPE_CHECKING, Generic, TypeVar
+from typing import TYPE_CHECKING
 
 from kvstore.errors import Code
 from kvstore.rpc.client.stream import Stream
@@ -15,10 +15,8 @@ from kvstore.rpc.client.stream import Stream
 if TYPE_CHECKING:
     import grpc.aio
 
-S = TypeVar("S", bound=Stream)
 
-
-class BaseCall(Generic[S]):
+class BaseCall[S: Stream]:
     """The base class of all calls."""
 
     # The slots of all subclasses are declared here, because a class cannot have two bases that both add slots.

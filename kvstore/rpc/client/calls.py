@@ -11,7 +11,7 @@ it.
 
 import asyncio
 from collections.abc import AsyncIterable, AsyncIterator, Generator, Iterable
-from typing import Any, Final, NoReturn, TypeAlias, TypeVar, final
+from typing import Any, Final, NoReturn, TypeAlias, final
 
 from kvstore.errors import Code
 from kvstore.rpc.client.base_call import BaseCall
@@ -23,7 +23,6 @@ from kvstore.rpc.lazy_log import LazyLogger
 log = LazyLogger(__name__)
 
 Requests: TypeAlias = AsyncIterable[Any] | Iterable[Any]
-S = TypeVar("S", bound=Stream)
 
 MIXED: Final = "The iterator and read/write APIs may not be mixed on a single RPC."
 HALF_CLOSED: Final = 'RPC is half closed after calling "done_writing".'
@@ -37,7 +36,7 @@ def usage_error(text: str) -> Exception:
     return UsageError(text)
 
 
-class _ManyRequests(BaseCall[S]):
+class _ManyRequests[S: Stream](BaseCall[S]):
     """A call with a request stream, fed from an iterator or by `write`."""
 
     __slots__ = ()

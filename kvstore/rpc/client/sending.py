@@ -6,19 +6,17 @@ here.
 """
 
 from collections.abc import Callable
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from kvstore.rpc.client import nghttp2
 from kvstore.rpc.options import ChannelOptions
 from kvstore.rpc.wire.session import Flusher, Http2Session
 
-S = TypeVar("S")
-
 # A write waits while more than this many bytes of its stream are blocked by flow control.
 QUEUED_BYTES_MAX: Final = 64 * 1024
 
 
-class ClientSending(Http2Session, Generic[S]):
+class ClientSending[S](Http2Session):
     """The sending half of a session. `S` is the stream type, which only the subclass needs to know."""
 
     def __init__(self, flusher: Flusher, options: ChannelOptions, keepalive_seconds: float) -> None:

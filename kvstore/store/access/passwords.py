@@ -9,14 +9,12 @@ import asyncio
 from base64 import b64encode
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from typing import Final, TypeVar, final
+from typing import Final, final
 
 from kvstore.errors import PASSWORD_TOO_LONG, STOPPED
 
 THREADS: Final = 2
 BYTES_MAX: Final = 72  # bcrypt ignores the rest of a longer password
-
-T = TypeVar("T")
 
 
 @final
@@ -57,7 +55,7 @@ class Passwords:
         except ValueError:
             return False  # the stored value is not a bcrypt string, so no password matches
 
-    async def run(self, work: Callable[[], T]) -> T:
+    async def run[T](self, work: Callable[[], T]) -> T:
         """Run `work` in a thread, unless the caller gives up before it begins. Raises KvError."""
         if self._stopped:
             raise STOPPED.fresh()

@@ -19,7 +19,7 @@ import asyncio
 from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Awaitable, Callable
-from typing import Any, Final, TypeAlias, TypeVar, final
+from typing import Any, Final, TypeAlias, final
 
 from google.protobuf.message import DecodeError, Message
 
@@ -45,7 +45,6 @@ Method: TypeAlias = Callable[[bytes], Awaitable[bytes]]  # the handler of an RPC
 ChannelFactory: TypeAlias = Callable[[str, list[tuple[str, Any]]], Any]  # takes a peer's URL and gRPC options
 
 Ask: TypeAlias = Callable[[int, str, bytes, float], Awaitable[bytes]]  # the signature of LeaderCalls.ask
-M = TypeVar("M", bound=Message)
 
 SERVICE: Final = "kvstore.v1.Leader"
 CHANGE_MEMBERS: Final = "ChangeMembers"
@@ -262,7 +261,7 @@ class GrpcLeaderCalls(LeaderCalls):
         await self._channels.close()
 
 
-def parse_request(kind: type[M], request: bytes) -> M:
+def parse_request[M: Message](kind: type[M], request: bytes) -> M:
     """Decode another member's request. Raises KvError: MALFORMED."""
     try:
         return kind.FromString(request)
@@ -270,7 +269,9 @@ def parse_request(kind: type[M], request: bytes) -> M:
         raise MALFORMED.fresh() from None
 
 
-async def query(ask: Ask, member: int, method: str, request: bytes, timeout: float, kind: type[M]) -> M | KvError:
+async def query[M: Message](
+    ask: Ask, member: int, method: str, request: bytes, timeout: float, kind: type[M]
+) -> M | KvError:
     """Call a member and return its decoded response. Errors are returned, not raised: MALFORMED if decoding fails."""
     try:
         return kind.FromString(await ask(member, method, request, timeout))

@@ -85,7 +85,7 @@ def _canonical(method: bytes, raw: bytes) -> bytes:
     if isinstance(request, TaskSubmitRequest):
         _clear_traces(request)
 
-    raw = request.SerializeToString()
+    raw: bytes = request.SerializeToString()
     if isinstance(request, KeysTxnRequest) and _is_etcd_txn(raw):
         method = bytes([Op.TXN])  # the same txn has the same digest through either RPC
     return method + raw

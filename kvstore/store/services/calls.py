@@ -2,7 +2,6 @@
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import TypeVar
 
 import structlog
 from google.protobuf.message import DecodeError
@@ -12,10 +11,8 @@ from kvstore.rpc.server.base import UNEXPECTED, Call
 
 log = structlog.get_logger(__name__)
 
-Message = TypeVar("Message")
 
-
-def parsed(
+def parsed[Message](
     calls: list[Call], parse: Callable[[bytes], Message], check: Callable[[Message], None] | None = None
 ) -> list[tuple[Call, Message]]:
     """Return the valid calls with their parsed requests, and fail the other calls."""

@@ -3,7 +3,7 @@
 from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing
 from functools import wraps
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from kvstore.auth.table import AuthTable, Identity
 from kvstore.common.reserved import QUEUE_KEYS
@@ -17,8 +17,6 @@ from kvstore.store.state.mvcc.leases import visit_keys
 from kvstore.store.state.mvcc.store import ReadView
 
 READERS_MAX: Final = 100  # user names in one response
-
-StreamMethod = TypeVar("StreamMethod", bound=Callable[..., Any])
 
 
 def check(refused: KvError | None) -> None:
@@ -41,7 +39,9 @@ def identify(auth: Auth, context: Any) -> Identity:
     return auth.identify(ContextCaller(context))
 
 
-def while_allowed(rule: Callable[[AuthTable, Identity, Any], KvError | None]) -> Callable[[StreamMethod], StreamMethod]:
+def while_allowed[StreamMethod: Callable[..., Any]](
+    rule: Callable[[AuthTable, Identity, Any], KvError | None],
+) -> Callable[[StreamMethod], StreamMethod]:
     """Decorate a streaming method, so that `rule` is checked before each response and a refusal closes the stream."""
 
     def decorate(method: Any) -> Any:

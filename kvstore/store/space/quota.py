@@ -16,7 +16,7 @@ has raised on a half-empty store is left to the operator.
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from typing import Final, TypeVar, final
+from typing import Final, final
 
 from kvstore.common.fsync import replace_durably
 from kvstore.common.idempotency import IDEMPOTENCY_KEY
@@ -34,8 +34,7 @@ from kvstore.store.state.space_cost import PUT_OVERHEAD
 
 # Subscribers may write their progress beyond the quota, until the store reaches this multiple of the quota.
 DRAINING_FACTOR: Final = 2
-Message = TypeVar("Message")
-Calls = list[tuple[Call, Message]]
+type Calls[Message] = list[tuple[Call, Message]]
 
 
 @final
@@ -133,7 +132,7 @@ class Quota:
         if has_grown and self.used_bytes >= self.limit_bytes:
             self._raise_alarm(done=lambda: None)
 
-    def admit(self, calls: Calls[Message], cost: Callable[[Message], int]) -> Calls[Message]:
+    def admit[Message](self, calls: Calls[Message], cost: Callable[[Message], int]) -> Calls[Message]:
         """Return the calls that fit into the quota. For the others, raise the alarm and then refuse them.
 
         While the alarm is active, a call with an idempotency key is let through, since it may be a retry of a

@@ -5,11 +5,9 @@ import logging
 import threading
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Any, TypeVar, final
+from typing import Any, final
 
 from kvstore.tasks.errors import TimeLimitExceeded
-
-T = TypeVar("T")
 
 
 @final
@@ -26,7 +24,7 @@ class TimeLimit:
         self._lock = threading.RLock()  # reentrant, because a signal handler may call `expire`
         self._interrupt: Callable[[], object] | None = None
 
-    def run(self, function: Callable[[], T]) -> T:
+    def run[T](self, function: Callable[[], T]) -> T:
         """Call a function, in which `expire` raises `TimeLimitExceeded` if it is called in the same thread."""
         try:
             self._arm(partial(_raise_if_in_thread, threading.get_ident()))
@@ -36,7 +34,7 @@ class TimeLimit:
             if self.has_expired:
                 _release_logging_locks()
 
-    async def run_async(self, function: Callable[[], Awaitable[T]]) -> T:
+    async def run_async[T](self, function: Callable[[], Awaitable[T]]) -> T:
         """Call a coroutine function, which `expire` cancels. Inside `run`, it is cancelled instead of interrupted."""
         task = asyncio.current_task()
         assert task is not None

@@ -5,13 +5,11 @@ import os
 import threading
 from collections.abc import Coroutine
 from contextlib import suppress
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from kvstore.tasks.attempt.signals import on_stop_signals
 from kvstore.tasks.worker import Worker
 from kvstore.tasks.worker.reload import Sources
-
-T = TypeVar("T")
 
 POLL_SECONDS: Final = 0.05
 
@@ -53,7 +51,7 @@ def run_worker(
         sources.restart()
 
 
-def run_until_done(loop: asyncio.AbstractEventLoop, work: Coroutine[Any, Any, T]) -> T:
+def run_until_done[T](loop: asyncio.AbstractEventLoop, work: Coroutine[Any, Any, T]) -> T:
     task = loop.create_task(work)
     # `task.done()` becomes true before `finish` has run. Returning then would leave a call of `loop.stop` pending for
     # the loop's next user.

@@ -10,13 +10,12 @@ import time
 import traceback
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from typing import Final, NoReturn, TypeVar, final
+from typing import Final, NoReturn, final
 
 from kvstore.client.logs import Logger
 
 log = Logger(__name__)
 
-T = TypeVar("T")
 
 POLL_SECONDS: Final = 0.5
 # Directories that are not watched, besides hidden ones.
@@ -33,7 +32,7 @@ class Sources:
         self._arguments = arguments
         self._stamps = _stamps()
 
-    def restart_on_error(self, load: Callable[[], T]) -> T:
+    def restart_on_error[T](self, load: Callable[[], T]) -> T:
         """Return the result of `load`. If it raises, print the error and restart after the next change."""
         try:
             return load()

@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
-from typing import Final, TypeVar, final
+from typing import Final, final
 
 from kvstore.client.errors import (
     ClientError,
@@ -36,8 +36,6 @@ from kvstore.tasks.attempt.outcome import Failure, Outcome, Success
 from kvstore.tasks.worker.job import Job
 from kvstore.tasks.worker.reruns import ConflictHistory, released_outcome
 from kvstore.tasks.worker.task_log import TaskLog
-
-T = TypeVar("T")
 
 RETRY_SECONDS: Final = 1.0
 # A completion is repeated after these errors, which say nothing about the task. Any other error fails the attempt.
@@ -138,7 +136,7 @@ class Reporter:
         )
         job.task_state = await self._retry(session, job, call, transient=(ClientError,))
 
-    async def _retry(
+    async def _retry[T](
         self, session: Session, job: Job, call: Callable[[], Awaitable[T]], transient: tuple[type[ClientError], ...]
     ) -> T:
         """Repeat a call while the cluster is unreachable or returns a `transient` error, as during an alarm.

@@ -10,7 +10,7 @@ import asyncio
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
-from typing import Any, Generic, ParamSpec, TypeVar, cast, final
+from typing import Any, cast, final
 
 from kvstore.client import txn
 from kvstore.client.durations import ChangedData, Duration, InvalidOption, duration_ms
@@ -30,12 +30,9 @@ from kvstore.tasks.workflows.run import Run, current_run
 from kvstore.tasks.workflows.steps import step
 from kvstore.tasks.workflows.sync_bridge import awaited
 
-P = ParamSpec("P")
-R = TypeVar("R")
-
 
 @final
-class Child(Generic[R]):
+class Child[R]:
     """A task that the run has started."""
 
     def __init__(self, run: Run, operation: Operation, started: JournalEntry, decode: Callable[[bytes], Any]) -> None:
@@ -120,7 +117,7 @@ class Child(Generic[R]):
 
 
 @awaited
-async def child(function: TaskFunction[P, R], /, *args: P.args, **kwargs: P.kwargs) -> Child[R]:
+async def child[**P, R](function: TaskFunction[P, R], /, *args: P.args, **kwargs: P.kwargs) -> Child[R]:
     """Start a workflow or a task exactly once, and return it without waiting for its result.
 
     Cancelling the run cancels its unfinished children. If the run finishes otherwise, they continue.
@@ -152,7 +149,7 @@ async def child(function: TaskFunction[P, R], /, *args: P.args, **kwargs: P.kwar
     return Child(run, operation, entry, function.decode_result)
 
 
-def _without_stopping(build: Callable[[], R]) -> R:
+def _without_stopping[R](build: Callable[[], R]) -> R:
     """Build a task or a signal. Changed data raises here, so that the caller can look at the journal first."""
     token = txn._on_changed_data.set(None)
     try:

@@ -3,12 +3,10 @@
 import asyncio
 from collections.abc import Coroutine
 from contextlib import suppress
-from typing import Any, TypeVar
-
-R = TypeVar("R")
+from typing import Any
 
 
-async def finish(coroutine: Coroutine[Any, Any, R]) -> R:
+async def finish[R](coroutine: Coroutine[Any, Any, R]) -> R:
     """Run the coroutine to its end, and return its result or raise its error.
 
     A cancellation or a timeout that arrives meanwhile is raised afterwards, unless the coroutine has failed.

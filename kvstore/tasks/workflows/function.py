@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial, wraps
 from types import CodeType
-from typing import Any, NoReturn, ParamSpec, TypeVar, final
+from typing import Any, NoReturn, final
 from weakref import WeakSet
 
 from kvstore.pb.tasks_pb2 import Task, TaskJournalResponse
@@ -27,9 +27,6 @@ from kvstore.tasks.workflows.journal.journal import Journal
 from kvstore.tasks.workflows.run import Run, current_run
 from kvstore.tasks.workflows.store import DryStore, Store
 from kvstore.tasks.workflows.sync_bridge import run_branch
-
-P = ParamSpec("P")
-R = TypeVar("R", covariant=True)  # noqa: PLC0105
 
 # The code objects of all workflow functions. They show on the stack whether a workflow has called another directly.
 _bodies = WeakSet[CodeType]()
@@ -60,7 +57,7 @@ def _innermost_workflow() -> CodeType | None:
 
 
 @final
-class WorkflowFunction(TaskFunction[P, R]):
+class WorkflowFunction[**P, R](TaskFunction[P, R]):
     """A function registered with `App.workflow`. It is submitted like a task function.
 
     Calling it from another workflow runs it as a part of that run.

@@ -4,7 +4,7 @@ import inspect
 import math
 from collections.abc import Awaitable, Callable, Coroutine
 from functools import partial
-from typing import Any, Final, ParamSpec, Self, TypedDict, TypeVar, Unpack, final, overload
+from typing import Any, Final, Self, TypedDict, Unpack, final, overload
 from weakref import WeakKeyDictionary
 
 from kvstore.client.durations import Duration, InvalidOption, duration_ms
@@ -16,9 +16,6 @@ from kvstore.tasks.workflows.engine.step_call import StepCall
 from kvstore.tasks.workflows.identity import Arguments, digest
 from kvstore.tasks.workflows.run import Run, current_run
 from kvstore.tasks.workflows.sync_bridge import awaited
-
-P = ParamSpec("P")
-R = TypeVar("R")
 
 _OWN_OPTIONS: Final = ("name", "key", "grace", "retry_if", "retry_after")  # the options that tasks do not have
 
@@ -137,11 +134,13 @@ class Step(StepBase):
     """
 
     @overload
-    def __call__(
+    def __call__[**P, R](
         self, function: Callable[P, Awaitable[R]], /, *args: P.args, **kwargs: P.kwargs
     ) -> Coroutine[Any, Any, R]: ...
     @overload
-    def __call__(self, function: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, R]: ...
+    def __call__[**P, R](
+        self, function: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs
+    ) -> Coroutine[Any, Any, R]: ...
     @awaited
     def __call__(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Coroutine[Any, Any, Any]:
         return self._run(function, args, kwargs)

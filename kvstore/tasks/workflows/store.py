@@ -6,7 +6,7 @@ The members of `Attempt` and of the task client that begin with `_` are hidden f
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
-from typing import Final, TypeVar, final
+from typing import Final, final
 
 from kvstore.client import errors
 from kvstore.client.calls.kept_keys import keeping_keys
@@ -28,8 +28,6 @@ from kvstore.tasks.change import RETRY_SECONDS, Attempt
 from kvstore.tasks.connections import is_outage
 from kvstore.tasks.workflows.errors import RunStopped
 from kvstore.tasks.workflows.step_attempt import StepAttempt
-
-T = TypeVar("T")
 
 log = Logger(__name__)
 
@@ -111,7 +109,7 @@ class Store:
         # If the child has compensated, so has its parent, whose resumption was confirmed.
         await self._retry(keeping_keys(lambda: self._tasks.retry(id_, confirmed=True, exact=True)))
 
-    async def _retry(self, call: Callable[[], Awaitable[T]]) -> T:
+    async def _retry[T](self, call: Callable[[], Awaitable[T]]) -> T:
         """Repeat a call through outages and rate limits."""
         reporter: _WaitReporter | None = None  # most calls never need one
         while True:

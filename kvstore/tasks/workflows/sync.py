@@ -2,7 +2,7 @@
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from typing import Any, Final, Generic, ParamSpec, TypeVar, final, overload
+from typing import Any, Final, final, overload
 
 from kvstore.client.durations import Duration
 from kvstore.tasks.function import TaskFunction
@@ -31,24 +31,21 @@ __all__ = [
     "wait_for",
 ]
 
-P = ParamSpec("P")
-R = TypeVar("R")
-
 
 @final
 class Step(StepBase):
     """The blocking form of `kvstore.tasks.workflows.step`."""
 
     @overload
-    def __call__(self, function: Callable[P, Awaitable[R]], /, *args: P.args, **kwargs: P.kwargs) -> R: ...
+    def __call__[**P, R](self, function: Callable[P, Awaitable[R]], /, *args: P.args, **kwargs: P.kwargs) -> R: ...
     @overload
-    def __call__(self, function: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R: ...
+    def __call__[**P, R](self, function: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R: ...
     def __call__(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         return blocking(self._run)(function, args, kwargs)
 
 
 @final
-class Child(Generic[R]):
+class Child[R]:
     """The blocking form of `kvstore.tasks.workflows.Child`."""
 
     def __init__(self, started: children.Child[R]) -> None:
@@ -68,7 +65,7 @@ class Child(Generic[R]):
         blocking(self._started.cancel)()
 
 
-def child(function: TaskFunction[P, R], /, *args: P.args, **kwargs: P.kwargs) -> Child[R]:
+def child[**P, R](function: TaskFunction[P, R], /, *args: P.args, **kwargs: P.kwargs) -> Child[R]:
     """Start a workflow or a task exactly once, and return it without waiting for its result."""
     return Child(blocking(lambda: children.child(function, *args, **kwargs))())
 

@@ -17,16 +17,12 @@ from collections.abc import Awaitable, Callable, Coroutine
 from concurrent.futures import Future
 from contextvars import ContextVar, copy_context
 from functools import partial, wraps
-from typing import Any, NamedTuple, ParamSpec, TypeAlias, TypeVar, cast, final
+from typing import Any, NamedTuple, TypeAlias, cast, final
 
 from kvstore.tasks.workflows.loop.context import in_handler, is_handling_error
 from kvstore.tasks.workflows.loop.event_loop import RunLoop
 from kvstore.tasks.workflows.run import current_run, in_workflow
 from kvstore.tasks.workflows.threads import Result, start_in_thread
-
-P = ParamSpec("P")
-R = TypeVar("R")
-F = TypeVar("F", bound=Callable[..., Any])
 
 _Operation: TypeAlias = Callable[[], Awaitable[Any]]
 
@@ -103,7 +99,7 @@ class _Bridge:
         return outcome.value_or_raise()
 
 
-async def run_branch(function: Callable[[], R]) -> R:
+async def run_branch[R](function: Callable[[], R]) -> R:
     """Run an ordinary function as a part of the workflow. This coroutine carries out the function's operations."""
     bridge = _Bridge(current_run().loop)
     message: _Request | Result | None = None
@@ -121,7 +117,7 @@ async def run_branch(function: Callable[[], R]) -> R:
         bridge.close(message)
 
 
-def blocking(operation: Callable[P, Coroutine[Any, Any, R]]) -> Callable[P, R]:
+def blocking[**P, R](operation: Callable[P, Coroutine[Any, Any, R]]) -> Callable[P, R]:
     """Return the form of an operation that an ordinary function calls."""
 
     @wraps(operation)
@@ -135,7 +131,7 @@ def blocking(operation: Callable[P, Coroutine[Any, Any, R]]) -> Callable[P, R]:
     return blocking_form
 
 
-def awaited(operation: F) -> F:
+def awaited[F: Callable[..., Any]](operation: F) -> F:
     """Make an operation raise in an ordinary function, where it would never be awaited and silently do nothing.
 
     In an async workflow it runs unchanged. Outside of any workflow, it yields once and then raises `LookupError`.

@@ -3,7 +3,7 @@
 import asyncio
 import time
 from collections.abc import Mapping
-from typing import Any, ParamSpec, TypeVar, cast, final
+from typing import Any, cast, final
 
 from kvstore.client import txn
 from kvstore.client.durations import Duration, duration_ms
@@ -15,9 +15,6 @@ from kvstore.tasks.workflows.inline.client import CrashPlan
 from kvstore.tasks.workflows.inline.cluster import InlineCluster
 from kvstore.tasks.workflows.inline.worker import InlineWorker
 from kvstore.tasks.workflows.journal.entries import Kind
-
-P = ParamSpec("P")
-R = TypeVar("R")
 
 
 @final
@@ -74,11 +71,11 @@ class InlineRun:
         """
         self._events.append(pb.JournalEntry(kind=Kind.CANCEL, time_ms=duration_ms("after", after)))
 
-    def run(self, function: TaskFunction[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
+    def run[**P, R](self, function: TaskFunction[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Return the result. Raises `TaskFailed`, `TaskCancelled`, or `AssertionError` if the run is stuck."""
         return asyncio.run(self.arun(function, *args, **kwargs))
 
-    async def arun(self, function: TaskFunction[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
+    async def arun[**P, R](self, function: TaskFunction[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Like `run`, for tests that are coroutines."""
         task = function.task(*args, **kwargs)
         start_ms = int(1000 * time.time())

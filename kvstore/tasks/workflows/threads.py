@@ -7,14 +7,12 @@ from collections.abc import Callable
 from contextlib import suppress
 from contextvars import Context, copy_context
 from functools import cache, partial
-from typing import Any, NamedTuple, TypeAlias, TypeVar, cast
+from typing import Any, NamedTuple, TypeAlias, cast
 
 from kvstore.client.logs import Logger
 from kvstore.tasks.change import current
 from kvstore.tasks.django import fresh_connections
 from kvstore.tasks.threads import Threads
-
-R = TypeVar("R")
 
 log = Logger(__name__)
 
@@ -63,7 +61,7 @@ def start_in_thread(function: Callable[[], Any], done: Callable[[Result], object
     _threads(os.getpid()).start(job)
 
 
-async def call_in_thread(function: Callable[[], R], must_wait: _MustWait, grace: float) -> R:
+async def call_in_thread[R](function: Callable[[], R], must_wait: _MustWait, grace: float) -> R:
     """Call a function in a thread, and return its result.
 
     must_wait: called whenever this is cancelled, with a future for the thread's end. It returns whether to wait for

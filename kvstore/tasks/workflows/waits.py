@@ -9,7 +9,7 @@ If somebody resumes the run, it ignores the blamed WAIT and TIMEOUT entries, and
 import json
 from collections.abc import Coroutine
 from datetime import datetime, timedelta
-from typing import Any, TypeVar, overload
+from typing import Any, overload
 
 from kvstore.client.durations import Duration, InvalidOption, duration_ms, time_ms
 from kvstore.client.logs import Logger, log_once, warn
@@ -22,8 +22,6 @@ from kvstore.tasks.workflows.engine.timers import end_of_wait
 from kvstore.tasks.workflows.journal.entries import Kind
 from kvstore.tasks.workflows.run import Run, current_run
 from kvstore.tasks.workflows.sync_bridge import awaited
-
-T = TypeVar("T")
 
 log = Logger(__name__)
 
@@ -54,7 +52,7 @@ async def sleep(duration: Duration | datetime, *, name: str = "") -> None:
 @overload
 def wait_for(name: str, *, timeout: Duration | datetime | None = None) -> Coroutine[Any, Any, Any]: ...
 @overload
-def wait_for(name: str, kind: type[T], *, timeout: Duration | datetime | None = None) -> Coroutine[Any, Any, T]: ...
+def wait_for[T](name: str, kind: type[T], *, timeout: Duration | datetime | None = None) -> Coroutine[Any, Any, T]: ...
 @awaited
 async def wait_for(name: str, kind: Any = Any, *, timeout: Duration | datetime | None = None) -> Any:
     """Return the value of the next signal with this name, which may have arrived earlier. Each is received once.

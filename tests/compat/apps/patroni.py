@@ -28,7 +28,7 @@ from typing import Any
 import psutil
 import yaml
 
-from tests.support.cluster import Cluster, Member, T
+from tests.support.cluster import Cluster, Member
 from tests.support.ports import free_ports
 from tests.support.waiting import wait_for
 
@@ -298,7 +298,7 @@ class Run:
         member.wait_ready()
         self._note(f"{member.name} serves again")
 
-    def _wait(self, condition: Callable[[], T | None], what: str) -> T:
+    def _wait[T](self, condition: Callable[[], T | None], what: str) -> T:
         def logs() -> str:
             return "".join(f"\n\nThe log of {node.name} ends with:\n{node.log()[-3000:]}" for node in self._nodes)
 

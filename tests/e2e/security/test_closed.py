@@ -14,7 +14,7 @@ from collections.abc import Awaitable, Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
 from http.client import HTTPSConnection
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import pytest
 from cryptography import x509
@@ -34,7 +34,6 @@ KEY = b"the-secret-key-"  # 15 bytes, so that its base64 has no padding
 VALUE = b"the-secret-data"
 RANGE = json.dumps({"key": base64.b64encode(KEY).decode()})
 EVERY_PROTOCOL = socket.htons(3)  # ETH_P_ALL
-T = TypeVar("T")
 
 
 class Site:
@@ -57,7 +56,9 @@ class Site:
         member.start()
         return member
 
-    def call(self, machine: str, url: str, action: Callable[[Client], Awaitable[T]], **options: Any) -> T | Exception:
+    def call[T](
+        self, machine: str, url: str, action: Callable[[Client], Awaitable[T]], **options: Any
+    ) -> T | Exception:
         """Return the result of a client's call from the machine, or its error."""
 
         async def run() -> T | Exception:

@@ -50,7 +50,7 @@ class Puppy(Dog):
 
 
 @dataclass
-class Box(Generic[T]):
+class Box(Generic[T]):  # noqa: UP046 - users' classes may have either syntax
     items: list[T]
 
 

@@ -1,7 +1,5 @@
 """A test bench: a single Raft node in a chosen state. A test feeds it messages and inspects what it sends."""
 
-from typing import TypeVar
-
 from raft.config import Config
 from raft.core import election, invariants
 from raft.core.ports import Tracer
@@ -11,8 +9,6 @@ from raft.ready import Ready
 from raft.storage.memory import MemoryStorage
 from raft.testing.cluster import SplitMixRng
 from raft.types import Configuration, Entry, HardState, Index, NodeId, Role, Term
-
-M = TypeVar("M")
 
 
 def positions(text: str) -> list[Entry]:
@@ -87,7 +83,7 @@ class Bench:
         self.sent = []
         return sent
 
-    def sent_of(self, kind: type[M]) -> list[M]:
+    def sent_of[M](self, kind: type[M]) -> list[M]:
         return [message for message in self.work() if isinstance(message, kind)]
 
     def tick(self, ticks: int) -> None:

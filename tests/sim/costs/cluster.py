@@ -4,7 +4,7 @@ import asyncio
 import tempfile
 from collections.abc import Awaitable, Callable
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 from unittest.mock import patch
 
 from kvstore.store.state.mvcc.engine import Engine
@@ -16,7 +16,6 @@ from tests.sim.member.options import Options
 from tests.sim.member.tcp import End
 
 SETTLING_SECONDS: Final = 8
-T = TypeVar("T")
 _OPTIONS: Final = Options(client_delay=MILLISECOND // 5, sync_delay=0, thread_delay=0, slice_steps=10**9)
 
 
@@ -31,7 +30,7 @@ class Cluster(Environment):
         return leader
 
 
-def simulate(scenario: Callable[[Cluster], Awaitable[T]]) -> T:
+def simulate[T](scenario: Callable[[Cluster], Awaitable[T]]) -> T:
     async def main() -> T:
         for member in cluster.members:
             member.start()

@@ -11,7 +11,7 @@ from collections import Counter
 from collections.abc import Coroutine, Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 from unittest.mock import patch
 
 import structlog
@@ -25,8 +25,6 @@ from tests.sim.member.network import Network
 from tests.sim.member.options import Options
 from tests.sim.member.tcp import Tcp
 from tests.sim.member.threads import Threads
-
-T = TypeVar("T")
 
 _ONLY_SHOWN: Final = frozenset({"client", "log", "violation"})  # these events are in the trace, but not in the hash
 _LOUD: Final = frozenset({"error", "critical", "exception"})
@@ -56,7 +54,7 @@ class Environment:
         self.tcp = Tcp(options, self.loop)
         self.threads = Threads(self.loop)
 
-    def run(self, main: Coroutine[Any, Any, T]) -> T:
+    def run[T](self, main: Coroutine[Any, Any, T]) -> T:
         """Run `main` on the simulated machine, and end all processes. Raises Violation."""
         with (
             self._logging(),
@@ -78,7 +76,7 @@ class Environment:
                     self.loop.bury()
                 self.hash, self.marks = final
 
-    async def _watch(self, main: Coroutine[Any, Any, T]) -> T:
+    async def _watch[T](self, main: Coroutine[Any, Any, T]) -> T:
         loop = self.loop
         running = loop.root.spawn(main)
         while not (running.done() or loop.errors or self.complaints):

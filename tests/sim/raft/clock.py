@@ -6,14 +6,13 @@ a seed can be replayed.
 
 from collections.abc import Callable, Generator
 from heapq import heappop, heappush
-from typing import Any, TypeAlias, TypeVar, final
+from typing import Any, final
 
 SECOND = 1_000_000
 MILLISECOND = 1_000
 
 Handler = Callable[[Any], None]  # called with the argument that was scheduled with the event
-Result = TypeVar("Result")
-Script: TypeAlias = Generator[int, None, Result]  # a generator that acts, and yields how many microseconds to wait
+type Script[Result] = Generator[int, None, Result]  # a generator that acts, and yields how many microseconds to wait
 
 
 @final

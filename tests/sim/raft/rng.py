@@ -7,11 +7,9 @@ has the same crashes at the same times.
 import random
 from collections.abc import Sequence
 from math import exp, log
-from typing import TypeVar, final
+from typing import final
 
 from raft.core.ports import Rng
-
-Item = TypeVar("Item")
 
 
 @final
@@ -38,8 +36,8 @@ class SimRng(Rng):
     def exponential(self, mean: float) -> int:
         return int(self._random.expovariate(1.0) * mean)
 
-    def choice(self, items: Sequence[Item]) -> Item:
+    def choice[Item](self, items: Sequence[Item]) -> Item:
         return items[self._random.randrange(len(items))]
 
-    def sample(self, items: Sequence[Item], count: int) -> list[Item]:
+    def sample[Item](self, items: Sequence[Item], count: int) -> list[Item]:
         return self._random.sample(items, count)

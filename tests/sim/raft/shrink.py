@@ -12,12 +12,11 @@ off, and the salt.
 
 from collections.abc import Callable, Sequence
 from dataclasses import replace
-from typing import Final, TypeVar, final
+from typing import Final, final
 
 from tests.sim.raft.options import SWITCHES
 from tests.sim.raft.plan import SECONDS, Outcome, Plan, run
 
-Item = TypeVar("Item")
 RUNS_MAX: Final = 600
 
 
@@ -64,7 +63,7 @@ class Shrinker:
                 return True
         return False
 
-    def _minimise(self, items: Sequence[Item], make: Callable[[list[Item]], Plan]) -> None:
+    def _minimise[Item](self, items: Sequence[Item], make: Callable[[list[Item]], Plan]) -> None:
         """Try leaving out groups of items. After each pass, halve the group size."""
         kept = list(items)
         group = len(kept)

@@ -3,7 +3,7 @@
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
-from typing import Any, ClassVar, Final, TypeVar
+from typing import Any, ClassVar, Final
 
 from kvstore.client import Client
 from kvstore.client.errors import IdempotencyKeyExpired, Overloaded, PreconditionFailed, Unavailable
@@ -11,8 +11,6 @@ from kvstore.errors import NOT_SUPPORTED_FOR_LEARNER
 from kvstore.tasks import App
 from tests.sim.raft.rng import SimRng
 from tests.support.workloads.testbed import Testbed
-
-T = TypeVar("T")
 
 OUTAGES: Final = (Unavailable, Overloaded, IdempotencyKeyExpired)  # the errors that a fault may cause in any call
 
@@ -76,7 +74,7 @@ class Workload:
         self.awaited = ""
 
 
-async def persistently(call: Callable[[], Awaitable[T]]) -> T:
+async def persistently[T](call: Callable[[], Awaitable[T]]) -> T:
     """Repeat a call through outages. It must be safe to repeat."""
     while True:
         try:

@@ -6,13 +6,11 @@ different members. So while a member hangs, a request that is safe to repeat is 
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Any, Final, TypeVar, final
+from typing import Any, Final, final
 
 from kvstore.client.calls.failover.hangs import PROBE_SECONDS, HangDetector, Query
 from kvstore.client.calls.statuses import error_of, rpc_error
 from kvstore.errors import KvError, Reason, reason_of
-
-T = TypeVar("T")
 
 # How many responses are sampled to see which member has sent them. Sampling starts again after each failure.
 SAMPLES: Final = 16
@@ -71,7 +69,7 @@ class Balancer:
     async def _take_sample(self) -> None:
         self.sample(await self._query())
 
-    async def send_query(self, send: Callable[[], Awaitable[T]]) -> T:
+    async def send_query[T](self, send: Callable[[], Awaitable[T]]) -> T:
         """Send a query that precedes a call, such as a login.
 
         If a member hangs, send copies of the query and take the first response.
@@ -93,7 +91,7 @@ class Balancer:
             first.cancel()
 
 
-async def send_pair(send: Callable[[], Awaitable[T]], on_uncertain: Callable[[], None]) -> T:
+async def send_pair[T](send: Callable[[], Awaitable[T]], on_uncertain: Callable[[], None]) -> T:
     """Send a request twice, and return the first successful response.
 
     on_uncertain: called before raising an error that only one copy has got. The other copy may have been applied.
@@ -117,7 +115,7 @@ async def send_pair(send: Callable[[], Awaitable[T]], on_uncertain: Callable[[],
         raise
 
 
-async def first_success(responses: Sequence[Awaitable[T]]) -> T:
+async def first_success[T](responses: Sequence[Awaitable[T]]) -> T:
     """Return the first successful response to several copies of a request, and cancel the other copies."""
     attempts = [asyncio.ensure_future(response) for response in responses]
     try:

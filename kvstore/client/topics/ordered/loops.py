@@ -8,9 +8,7 @@ import asyncio
 import threading
 import weakref
 from collections.abc import Callable
-from typing import Any, Final, TypeVar, final
-
-G = TypeVar("G")
+from typing import Any, Final, final
 
 SHARED: Final = (
     "another thread or task is iterating over this ordered subscription, which delivers one change at a time; "
@@ -28,7 +26,7 @@ class LoopGuard:
         # A weak reference to the generator, which is freed when its `for` loop is left.
         self._generator_ref: Callable[[], object] = lambda: None
 
-    def admit(self, generator: G, task: asyncio.Task[Any] | None = None) -> G:
+    def admit[G](self, generator: G, task: asyncio.Task[Any] | None = None) -> G:
         """Record that `task` (or this thread, if it is None) iterates with `generator`, and return `generator`.
 
         Raises RuntimeError if another task or thread is still iterating.

@@ -16,7 +16,7 @@ import os
 import socket
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import TypeVar, final
+from typing import final
 
 from kvstore.client import txn
 from kvstore.client.calls.endpoints import wait_for_quota
@@ -39,8 +39,6 @@ from kvstore.client.topics.session import SubscriptionSession
 from kvstore.common.queues.offsets import Offset
 from kvstore.errors import QUOTA_EXCEEDED
 from kvstore.pb.rpc_pb2 import Compare
-
-T = TypeVar("T")
 
 
 @final
@@ -222,7 +220,7 @@ class Turn:
         if not result.succeeded:
             await self._confirm_lock_or_end()
 
-    async def _retry(self, call: Callable[[], Awaitable[T]]) -> T:
+    async def _retry[T](self, call: Callable[[], Awaitable[T]]) -> T:
         """Retry a call through outages and rate limits. Unlike `Session.retry`, keep retrying if the lease is lost."""
         failures = 0
         while True:

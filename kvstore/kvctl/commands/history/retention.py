@@ -5,7 +5,7 @@ import os
 from collections.abc import Callable
 from contextlib import suppress
 from datetime import timedelta
-from typing import TYPE_CHECKING, Annotated, Any, TypeVar
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
@@ -20,8 +20,6 @@ from kvstore.kvctl.formats import size as shown_size
 
 if TYPE_CHECKING:
     from kvstore.client.history import HistoryRetention
-
-T = TypeVar("T")
 
 
 async def history_retention(
@@ -172,7 +170,7 @@ def _write_retention(retention: HistoryRetention) -> None:
         write(f"its disk will be full in about {_age_text(retention.disk_full)}; {advice}")
 
 
-def _parse_limit(text: str, parse: Callable[[str], T]) -> T | float | None:
+def _parse_limit[T](text: str, parse: Callable[[str], T]) -> T | float | None:
     if not text:  # the option was omitted
         return None
     return math.inf if text == "none" else parse(text)

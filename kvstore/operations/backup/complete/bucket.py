@@ -17,7 +17,7 @@ from copy import copy
 from functools import partial
 from itertools import chain
 from pathlib import Path
-from typing import IO, Any, Final, Self, TypeVar, final
+from typing import IO, Any, Final, Self, final
 
 from kvstore.common.locations import parse_location
 from kvstore.operations.backup.complete.codec import PIECE_BYTES, PieceFile
@@ -32,8 +32,6 @@ from kvstore.operations.backup.complete.drivers import (
 )
 from kvstore.operations.backup.complete.link import Link
 from kvstore.operations.backup.complete.object_driver import CHUNKS_AT_ONCE, ObjectDriver
-
-T = TypeVar("T")
 
 ATTEMPTS: Final = 4
 RETRY_SECONDS: Final = 0.1  # the delay before the second attempt; it triples with each further attempt
@@ -130,7 +128,7 @@ class Bucket:
     def _path(self, name: str) -> str:
         return "/".join(filter(None, (self._prefix, name)))
 
-    def _request(self, request: Callable[[float], T], size: int = 0) -> T:
+    def _request[T](self, request: Callable[[float], T], size: int = 0) -> T:
         """Call `request` with its timeout, and retry transient errors. `size` is the number of bytes that it sends."""
         failures = 0
         while True:

@@ -9,15 +9,13 @@ How much is checked depends on the options:
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from typing import TypeVar, final
+from typing import final
 
 from kvstore.operations.backup.complete.archive import Archive, Header, OnProgress
 from kvstore.operations.backup.complete.bucket import Bucket
 from kvstore.operations.backup.complete.codec import BackupError, Corrupt, Decoder
 from kvstore.operations.backup.complete.drivers import Missing, is_fault_of_file
 from kvstore.operations.backup.complete.timeline import Base, Part, PartHeader, Timeline, body_of
-
-T = TypeVar("T")
 
 
 @dataclass(slots=True)
@@ -45,7 +43,7 @@ class FileChecker:
         self._readable_paths: set[str] = set()
         self.has_lacked_key = False  # whether only the checksums of some file were verified
 
-    def check(self, read: Callable[[], T], path: str, size: int) -> T | None:
+    def check[T](self, read: Callable[[], T], path: str, size: int) -> T | None:
         """Read a file and record the outcome. Returns the result of `read`, or None if the file cannot be used."""
         self._on_progress(size)
         try:

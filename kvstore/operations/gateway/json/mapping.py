@@ -15,7 +15,7 @@ import json
 import re
 from contextvars import ContextVar
 from functools import cache
-from typing import Any, Final, NoReturn, TypeVar
+from typing import Any, Final, NoReturn
 
 import structlog
 from google.protobuf.descriptor import FieldDescriptor
@@ -59,21 +59,19 @@ _ADVICE_BY_FIELD: Final = {
     "idempotencykey": "send it as the header Idempotency-Key",
 }
 
-M = TypeVar("M", bound=Message)
-
 
 class MappingError(ValueError):
     """The JSON document is not a valid form of the protobuf message. The error text is sent to the client."""
 
 
-async def message_of(kind: type[M], document: bytes, *, is_strict: bool, ops_max: int) -> M:
+async def message_of[M: Message](kind: type[M], document: bytes, *, is_strict: bool, ops_max: int) -> M:
     """Like `parse`, but in a thread for a large document. An empty document gives an empty message."""
     if len(document) < IN_PLACE_BYTES:
         return parse(kind, document, is_strict, ops_max)
     return await asyncio.to_thread(parse, kind, document, is_strict, ops_max)
 
 
-def parse(kind: type[M], document: bytes, is_strict: bool = False, ops_max: int = ALL_OPS_MAX) -> M:
+def parse[M: Message](kind: type[M], document: bytes, is_strict: bool = False, ops_max: int = ALL_OPS_MAX) -> M:
     """Convert the first JSON value of the document to a message. Raises MappingError.
 
     is_strict: whether an unknown field is refused.

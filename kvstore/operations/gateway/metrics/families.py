@@ -6,11 +6,9 @@ used, because they make an object and a dictionary for each of a scrape's thousa
 
 from collections.abc import Mapping, Sequence
 from itertools import accumulate
-from typing import Any, Literal, NamedTuple, TypeVar
+from typing import Any, Literal, NamedTuple
 
 from kvstore.common.histogram import Histogram
-
-Labels = TypeVar("Labels", bound=tuple[str, ...])
 
 
 class Buckets(NamedTuple):
@@ -33,7 +31,9 @@ def gauge(name: str, help_text: str, value: float) -> Metric:
     return Metric(name, "gauge", help_text, (), [((), value)])
 
 
-def gauges(name: str, help_text: str, labels: Sequence[str], samples: Mapping[Labels, float]) -> Metric:
+def gauges[Labels: tuple[str, ...]](
+    name: str, help_text: str, labels: Sequence[str], samples: Mapping[Labels, float]
+) -> Metric:
     return Metric(name, "gauge", help_text, labels, sorted(samples.items()))
 
 
@@ -41,7 +41,9 @@ def counter(name: str, help_text: str, value: float) -> Metric:
     return Metric(name, "counter", help_text, (), [((), value)])
 
 
-def counters(name: str, help_text: str, labels: Sequence[str], samples: Mapping[Labels, float]) -> Metric:
+def counters[Labels: tuple[str, ...]](
+    name: str, help_text: str, labels: Sequence[str], samples: Mapping[Labels, float]
+) -> Metric:
     return Metric(name, "counter", help_text, labels, sorted(samples.items()))
 
 
@@ -50,7 +52,9 @@ def histogram(name: str, help_text: str, measured: Histogram, unit: int = 1) -> 
     return Metric(name, "histogram", help_text, (), [((), _buckets(measured, unit))])
 
 
-def histograms(name: str, help_text: str, labels: Sequence[str], measured: Mapping[Labels, Histogram]) -> Metric:
+def histograms[Labels: tuple[str, ...]](
+    name: str, help_text: str, labels: Sequence[str], measured: Mapping[Labels, Histogram]
+) -> Metric:
     return Metric(name, "histogram", help_text, labels, [(key, _buckets(measured[key])) for key in sorted(measured)])
 
 

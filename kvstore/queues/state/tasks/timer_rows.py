@@ -38,14 +38,12 @@ def timer_row(time: int, number: int) -> bytes:
 
 
 def timer_time(row: bytes) -> int:
-    time: int
-    _, time, _ = _TIMER.unpack(row)
+    time: int = _TIMER.unpack(row)[1]
     return time
 
 
 def timer_number(row: bytes) -> int:
-    number: int
-    _, _, number = _TIMER.unpack(row)
+    number: int = _TIMER.unpack(row)[2]
     return number
 
 

@@ -131,7 +131,7 @@ class Connection(HttpToolsProtocol):
         elif not self.transport.is_closing():
             self.transport.resume_reading()
 
-    def data_received(self, data: bytes) -> None:
+    def data_received(self, data: bytes | memoryview) -> None:
         if not self.transport.is_closing():
             self._received_bytes += len(data)
             self._unset_keepalive_if_required()

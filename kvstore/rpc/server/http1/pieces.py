@@ -42,7 +42,7 @@ class Pieces:
         """Whether so many pipelined requests wait that the next head must be among them."""
         return len(self.buffer) >= self._head_bytes_max
 
-    def add(self, data: bytes) -> None:
+    def add(self, data: bytes | memoryview) -> None:
         self.buffer += data
 
     def begin_body(self, length: int | None) -> None:

@@ -9,7 +9,7 @@ import math
 from collections import deque
 from collections.abc import Callable
 from itertools import count
-from typing import Final, Generic, Protocol, TypeVar, final
+from typing import Final, Protocol, final
 
 from kvstore.rpc.server.base import Call
 
@@ -85,11 +85,8 @@ class _Queue(Protocol):
     def take(self, screen: Screen) -> Waiter | None: ...
 
 
-Queue = TypeVar("Queue", bound=_Queue)
-
-
 @final
-class Turns(Generic[Queue]):
+class Turns[Queue: _Queue]:
     """Named queues that take turns. A queue is forgotten when its turn finds or leaves it empty."""
 
     def __init__(self, new_queue: Callable[[], Queue]) -> None:

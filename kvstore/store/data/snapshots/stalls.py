@@ -2,16 +2,14 @@
 
 import asyncio
 from collections.abc import Awaitable
-from typing import Final, TypeVar, final
+from typing import Final, final
 
 from raft.snapshot import SnapshotArrival, SnapshotFailed
-
-T = TypeVar("T")
 
 STALL_SECONDS: Final = 180
 
 
-async def unless_stalled(step: Awaitable[T], owner: str = "receiver") -> T:
+async def unless_stalled[T](step: Awaitable[T], owner: str = "receiver") -> T:
     """Return the step's result, or raise SnapshotFailed. `asyncio.timeout` would wait for a cleanup that hangs too."""
     running = asyncio.ensure_future(step)
     try:

@@ -6,14 +6,12 @@ A filter may skip millions of changes before it finds the next match. Meanwhile 
 import asyncio
 from collections.abc import AsyncGenerator
 from contextlib import aclosing
-from typing import Final, TypeVar
-
-T = TypeVar("T")
+from typing import Final
 
 HEARTBEAT_SECONDS: Final = 1.0  # maximum time between two responses of a stream
 
 
-async def with_heartbeats(source: AsyncGenerator[T]) -> AsyncGenerator[T | None]:
+async def with_heartbeats[T](source: AsyncGenerator[T]) -> AsyncGenerator[T | None]:
     """Yield the items of `source`, and None whenever `source` has been silent for HEARTBEAT_SECONDS."""
     next_item: asyncio.Task[T | None] | None = None
     try:
@@ -32,16 +30,18 @@ async def with_heartbeats(source: AsyncGenerator[T]) -> AsyncGenerator[T | None]
         await source.aclose()
 
 
-async def _finishes_within(task: asyncio.Task[T], seconds: float) -> bool:
+async def _finishes_within[T](task: asyncio.Task[T], seconds: float) -> bool:
     finished, _ = await asyncio.wait([task], timeout=seconds)
     return bool(finished)
 
 
-async def _next_or_none(source: AsyncGenerator[T]) -> T | None:
+async def _next_or_none[T](source: AsyncGenerator[T]) -> T | None:
     return await anext(source, None)
 
 
-async def limited_with_heartbeats(source: AsyncGenerator[list[T]], limit: int) -> AsyncGenerator[tuple[list[T], bool]]:
+async def limited_with_heartbeats[T](
+    source: AsyncGenerator[list[T]], limit: int
+) -> AsyncGenerator[tuple[list[T], bool]]:
     """Yield (items, is_truncated) for each batch, stopping after `limit` items in total (0: no limit).
 
     An empty batch is a heartbeat.

@@ -6,7 +6,7 @@ of key intervals. For the range [a, z) and permissions for the prefixes b and k,
 
 from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from kvstore.auth.table import AuthTable, Identity
 from kvstore.common.key_ranges import range_bounds
@@ -26,11 +26,9 @@ _OPEN_END: Final = b"\0"
 
 
 StreamRequest = pb.ReadHistoryRequest | pb.StateAtRequest | pb.DiffRequest | pb.FollowRequest
-Request = TypeVar("Request", bound=StreamRequest)
-Response = TypeVar("Response")
 
 
-async def authorized_stream(
+async def authorized_stream[Request: StreamRequest, Response](
     query: Callable[[Replica, Request, list[Bounds]], AsyncGenerator[Response]],
     replica: Replica,
     auth: Auth,

@@ -8,7 +8,7 @@ from collections.abc import AsyncGenerator, Iterable
 from contextlib import aclosing
 from functools import partial
 from itertools import starmap
-from typing import Final, TypeVar
+from typing import Final
 
 from kvstore.errors import FUTURE_REVISION
 from kvstore.pb import history_pb2 as pb
@@ -28,8 +28,6 @@ from kvstore.store.state.mvcc.history.state import differences, state_at
 from kvstore.store.state.mvcc.history.ttl_records import ttl_at
 from kvstore.store.state.mvcc.reads.meter import metered
 from kvstore.store.state.mvcc.store import MvccStore
-
-T = TypeVar("T")
 
 _KVS_TAG: Final = b"\x22"  # the protobuf tag of StateAtResponse.kvs
 
@@ -118,7 +116,7 @@ def _with_ttl(store: MvccStore, encoded: bytes | None, revision: int, time: int)
     return kv, ttl_at(store, kv, revision, time)
 
 
-async def _chain(sources: Iterable[AsyncGenerator[T]]) -> AsyncGenerator[T]:
+async def _chain[T](sources: Iterable[AsyncGenerator[T]]) -> AsyncGenerator[T]:
     for source in sources:
         async with aclosing(source):
             async for item in source:

@@ -15,9 +15,7 @@ import asyncio
 import time
 from collections.abc import Callable
 from contextlib import nullcontext
-from typing import Final, TypeVar, final
-
-T = TypeVar("T")
+from typing import Final, final
 
 Clock = Callable[[], int]  # nanoseconds, monotonic
 
@@ -78,7 +76,7 @@ class Budget:
         self._deadline = self._clock() + self._slice_ns
 
 
-async def in_thread(work: Callable[[], T]) -> T:
+async def in_thread[T](work: Callable[[], T]) -> T:
     """Run blocking work, which must release the GIL, in a thread.
 
     A thread cannot be cancelled. A cancelled caller therefore still waits for the thread, so that it does not go on to

@@ -10,15 +10,13 @@ A dry run, which only tests whether the code fits a journal, forbids even the to
 
 from asyncio import AbstractEventLoop
 from collections.abc import Callable
-from typing import Any, Final, NoReturn, Protocol, TypeVar, final
+from typing import Any, Final, NoReturn, Protocol, final
 
 from kvstore.client.logs import Logger
 from kvstore.tasks.attempt.outcome import Failure
 from kvstore.tasks.workflows.errors import UNDECIDED, io_failure
 from kvstore.tasks.workflows.journal.journal import Journal
 from kvstore.tasks.workflows.loop.branches import Branches
-
-LoopT = TypeVar("LoopT", bound=type)
 
 log = Logger(__name__)
 
@@ -76,7 +74,7 @@ class IoGuard:
         log.warning("workflow does I/O outside a step; each replay repeats it", task=run_id, call=call, line=line)
 
 
-def refuse_io_methods(loop_class: LoopT) -> LoopT:
+def refuse_io_methods[LoopT: type](loop_class: LoopT) -> LoopT:
     """Make the I/O methods that an event loop class inherits, such as `sock_recv`, call its `io_guard.fail_run`."""
     inherited_names = vars(AbstractEventLoop).keys() - vars(loop_class).keys()
     for name in inherited_names:

@@ -11,7 +11,7 @@ import random
 import re
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import Message
@@ -37,7 +37,6 @@ PEER_URLS: Final = [f"http://peer-{number}:7" for number in range(1, 13)]  # for
 SYNC: Final = "Sync"  # wait until every watch has received its expected events
 EXPIRE: Final = "Expire"  # wait until a lease has expired on both servers
 WATCH: Final = "Watch"
-T = TypeVar("T")
 _plays = itertools.count()
 
 
@@ -68,7 +67,7 @@ class Draw:
     def chance(self, probability: float) -> bool:
         return self._random.random() < probability
 
-    def pick(self, choices: list[T]) -> T:
+    def pick[T](self, choices: list[T]) -> T:
         return self._random.choice(choices)
 
     def enum(self, numbers: list[int]) -> Any:

@@ -8,7 +8,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager
 from logging.handlers import BufferingHandler
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from structlog.testing import capture_logs
 
@@ -17,8 +17,6 @@ from kvstore.rpc.server.base import Stream
 # Separates the pieces of an input. Lengths and checksums are not part of the input, because mutations would break them.
 # The fuzz target adds them to each piece.
 CUT = b"\xfe\xc7"
-
-T = TypeVar("T")
 
 
 @contextmanager
@@ -37,7 +35,7 @@ def chunks(data: bytes, size: int) -> list[bytes]:
 class _Inline(ThreadPoolExecutor):
     """An executor that runs each function immediately, so that an input always takes the same code path."""
 
-    def submit(self, function: Callable[..., T], /, *arguments: Any, **options: Any) -> Future[T]:
+    def submit[T](self, function: Callable[..., T], /, *arguments: Any, **options: Any) -> Future[T]:
         future: Future[T] = Future()
         try:
             future.set_result(function(*arguments, **options))
@@ -46,7 +44,7 @@ class _Inline(ThreadPoolExecutor):
         return future
 
 
-def run(work: Coroutine[Any, Any, T]) -> T:
+def run[T](work: Coroutine[Any, Any, T]) -> T:
     """Run `work` on a new loop. Fails if it leaves a task behind, or if an error is logged instead of being raised."""
     loop = asyncio.new_event_loop()
     handler = BufferingHandler(1000)

@@ -3,7 +3,6 @@
 from collections.abc import AsyncIterable
 from pathlib import Path
 from random import Random
-from typing import TypeVar
 
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.kv_pb2 import KeyValue
@@ -13,7 +12,6 @@ from kvstore.store.state.mvcc.history.retention import SECOND_NS
 from tests.kvstore.store.state.support import State
 
 DAY = 86_400 * SECOND_NS
-T = TypeVar("T")
 Keys = dict[bytes, bytes]  # key -> encoded KeyValue
 
 
@@ -27,7 +25,7 @@ async def filled(path: Path) -> State:
     return state
 
 
-async def joined(lists: AsyncIterable[list[T]]) -> list[T]:
+async def joined[T](lists: AsyncIterable[list[T]]) -> list[T]:
     return [one async for some in lists for one in some]
 
 

@@ -5,7 +5,6 @@ import logging
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import date
-from typing import Generic, TypeVar
 
 import pytest
 
@@ -19,11 +18,9 @@ from tests.kvstore.tasks.workers import working
 from tests.kvstore.tasks.workflows.support import SECONDS, count, counted, suspended
 from tests.support.waiting import until
 
-T = TypeVar("T")
-
 
 @dataclass
-class Page(Generic[T]):
+class Page[T]:
     items: list[T]
 
 

@@ -5,7 +5,7 @@ import re
 from collections import Counter
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from kvstore.pb import rpc_pb2 as rpc
 from kvstore.pb import tasks_pb2 as pb
@@ -20,8 +20,6 @@ QUEUES: Final = ("red", "green", "blue")
 SUBSCRIPTIONS: Final = ("audit", "mail")
 ENDED: Final = (pb.DONE, pb.FAILED, pb.CANCELLED)
 EVERY_KEY: Final = (b"\0", b"\0")
-
-T = TypeVar("T")
 
 
 class Finding(Violation):
@@ -145,7 +143,7 @@ class World:
     def chance(self, probability: float) -> bool:
         return self.rng.random() < probability
 
-    def pick(self, options: Iterable[T], is_preferred: Callable[[T], object]) -> T:
+    def pick[T](self, options: Iterable[T], is_preferred: Callable[[T], object]) -> T:
         """Choose a preferred option most of the time, so that enough requests succeed."""
         options = list(options)
         preferred = [option for option in options if is_preferred(option)] if self.chance(0.75) else []

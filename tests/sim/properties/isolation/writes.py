@@ -1,17 +1,15 @@
 """Checks a step's changes: the user must be permitted to make each, and task IDs must not collide across queues."""
 
 from collections.abc import Iterator, Mapping
-from typing import Any, TypeVar
+from typing import Any
 
 from kvstore.pb import tasks_pb2 as pb
 from tests.sim.properties.isolation.model import RESERVED_IDS, User, is_subscription
 from tests.sim.properties.isolation.task_requests import scheduled_id
 from tests.sim.properties.isolation.world import Call, Finding, State, World
 
-K = TypeVar("K", str, bytes)
 
-
-def changed(before: Mapping[K, Any], after: Mapping[K, Any]) -> Iterator[tuple[K, Any, Any]]:
+def changed[K: (str, bytes)](before: Mapping[K, Any], after: Mapping[K, Any]) -> Iterator[tuple[K, Any, Any]]:
     """Yield the name, the old value and the new value of each difference. A missing value is None."""
     for name in sorted({*before, *after}) if before is not after else ():
         if before.get(name) != after.get(name):

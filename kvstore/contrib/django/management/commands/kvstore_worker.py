@@ -6,7 +6,7 @@ import sys
 from argparse import ArgumentParser
 from collections.abc import Callable
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import structlog
 from django.core.exceptions import ImproperlyConfigured
@@ -24,8 +24,6 @@ from kvstore.tasks.attempt.signals import restoring_stop_signals
 from kvstore.tasks.worker import CONCURRENCY, GRACE_SECONDS
 from kvstore.tasks.worker.command import run_worker
 from kvstore.tasks.worker.reload import Sources
-
-T = TypeVar("T")
 
 CONCURRENCY_MAX: Final = 1000
 PREFETCH_MAX: Final = 1000
@@ -100,7 +98,7 @@ class Command(BaseCommand):  # type: ignore[misc]
             sys.stdout.flush()
             os._exit(0)  # a normal exit would wait forever for a task's thread that hangs
 
-    def _load(self, load: Callable[[], T]) -> T:
+    def _load[T](self, load: Callable[[], T]) -> T:
         """Call a function that imports the project's code."""
         return load() if self._sources is None else self._sources.restart_on_error(load)
 

@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator
 from itertools import chain
-from typing import Final, TypeVar, final
+from typing import Final, final
 
 from google.protobuf.message import DecodeError, Message
 
@@ -12,8 +12,6 @@ from kvstore.store.state.mvcc import schema as store_schema
 from kvstore.store.state.mvcc.store import MvccStore
 
 _BATCH_BYTES: Final = 1 << 20
-
-M = TypeVar("M", bound=Message)
 
 
 @final
@@ -33,7 +31,7 @@ class SnapshotSource:
             self._on_progress(sum(map(len, chain.from_iterable(page))))
 
 
-def parse_row(kind: type[M], row: bytes, value: bytes) -> M:
+def parse_row[M: Message](kind: type[M], row: bytes, value: bytes) -> M:
     try:
         return kind.FromString(value)
     except DecodeError as error:

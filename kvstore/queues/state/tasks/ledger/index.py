@@ -101,8 +101,7 @@ def _split_selections(joined_selections: bytes) -> list[bytes]:
 
 
 def prunable_definition_bytes(listing: bytes) -> int:
-    size: int
-    _, size = _HEAD.unpack_from(listing)
+    size: int = _HEAD.unpack_from(listing)[1]
     return size
 
 

@@ -2,7 +2,7 @@
 
 from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing
-from typing import Final, TypeVar, final
+from typing import Final, final
 
 from kvstore.common.memory_budget import Reservation, ResponseBudget
 from kvstore.errors import REQUEST_CANCELED, KvError
@@ -11,8 +11,6 @@ _KV_OVERHEAD_BYTES: Final = 256  # per KeyValue: the bytes object, its list slot
 # Each part of a streamed response is in memory four times: raw, parsed, in the response message, and encoded. One more
 # copy accounts for the next part, which is read at the same time.
 _STREAMED_COPIES: Final = 5
-
-T = TypeVar("T")
 
 
 @final
@@ -99,7 +97,7 @@ def _footprint(kvs: list[bytes]) -> int:
     return 2 * sum(map(len, kvs)) + _KV_OVERHEAD_BYTES * len(kvs)
 
 
-async def metered(
+async def metered[T](
     parts: AsyncGenerator[list[T]], budget: ResponseBudget, size_of: Callable[[T], int]
 ) -> AsyncGenerator[list[T]]:
     """Yield the parts of a streamed response, reserving memory for each until the next arrives. Raises KvError."""

@@ -5,17 +5,14 @@ key's groups takes one lookup among the watched single keys, one lookup for each
 and one comparison for each other range. Such ranges are rare: clients create them only when a user specifies one.
 """
 
-from typing import Generic, TypeVar, final
+from typing import final
 
 from kvstore.common.key_ranges import contains
 from kvstore.store.state.mvcc.schema import after
 
-K = TypeVar("K")
-W = TypeVar("W")  # the type of a watcher, which is opaque to the index
-
 
 @final
-class Group(Generic[W]):
+class Group[W]:
     """The synced watchers of the keys [low, high)."""
 
     __slots__ = ("high", "low", "watchers")
@@ -36,7 +33,7 @@ def prefix_of(low: bytes, high: bytes | None) -> bytes | None:
 
 
 @final
-class WatchIndex(Generic[W]):
+class WatchIndex[W]:
     def __init__(self) -> None:
         self._exact: dict[bytes, Group[W]] = {}  # the watchers of single keys
         self._prefixes: dict[int, dict[bytes, Group[W]]] = {}  # by the length of the prefix, then by the prefix
@@ -88,7 +85,7 @@ class WatchIndex(Generic[W]):
         return groups
 
 
-def _remove(table: dict[K, Group[W]], key: K, watcher: W) -> None:
+def _remove[K, W](table: dict[K, Group[W]], key: K, watcher: W) -> None:
     group = table[key]
     del group.watchers[watcher]
     if not group.watchers:

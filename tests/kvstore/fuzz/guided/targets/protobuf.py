@@ -5,7 +5,7 @@ decode the output of the hand-written encoders to the same values.
 """
 
 from types import FunctionType, SimpleNamespace
-from typing import Any, TypeVar
+from typing import Any
 
 from google.protobuf.message import DecodeError, Message
 
@@ -29,8 +29,6 @@ MODULES = (
     "raft.varint",
 )
 WORDS = (b"\x80\x00", b"\x81\x80\x00", b"\xff" * 9 + b"\x01", b"\xff" * 8 + b"\x7f")
-
-M = TypeVar("M", bound=Message)
 
 
 def seeds() -> list[bytes]:
@@ -63,7 +61,7 @@ def check(data: bytes) -> bool:
     return any([*accepted, _check_range(data), _check_key_value(data), _check_frame(data), _check_packed(data)])
 
 
-def _parsed(kind: type[M], data: bytes) -> M | None:
+def _parsed[M: Message](kind: type[M], data: bytes) -> M | None:
     try:
         return kind.FromString(data)
     except DecodeError:
