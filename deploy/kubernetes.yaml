@@ -1,4 +1,4 @@
-# Written by `make manifests` from chart/ c34f79e7fdb92cd5
+# Written by `make manifests` from chart/ 6b060623f41eead6
 ---
 # Source: kvstore/templates/network.yaml
 # Only members may connect to a peer port. Without TLS, anyone who reaches it can act as a member.

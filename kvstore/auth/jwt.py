@@ -61,7 +61,7 @@ class JwtTokens:
         claims = {"username": who.user, "revision": who.revision, "exp": int(now + self._ttl)}
         if epoch:
             claims["epoch"] = f"{epoch:x}"
-        return jwt.encode(claims, self._sign_key, algorithm=self._method)
+        return jwt.encode(claims, jwt.Key.load(self._sign_key, self._method))
 
     def check(self, token: str, now: float, epoch: int = 0) -> Identity | None:
         """Return the identity that the token proves, or None if the token is not valid."""
@@ -101,7 +101,7 @@ class JwtTokens:
         for key in self._verification_keys:
             with suppress(jwt.PyJWTError, TypeError, ValueError, RecursionError):
                 # jwt.decode is not used, because it would also check claims that kvstore ignores.
-                return json.loads(_JWS.decode(token, key, algorithms=[self._method]))
+                return json.loads(_JWS.decode(token, jwt.Key.load(key, self._method)))
         return None
 
     def _check_key_pair(self) -> None:

@@ -129,7 +129,7 @@ class OidcTokens:
         for key in self._keys_with_id(header.get("kid")):
             if key.algorithm in (None, algorithm):
                 with suppress(*_PARSING_ERRORS):
-                    _JWS.decode(token, key.public, algorithms=[algorithm])  # raises if the signature is wrong
+                    _JWS.decode(token, jwt.Key.load(key.public, algorithm))  # raises if the signature is wrong
                     return self._read_claims(claims, key)
         return UNKNOWN_KEY
 

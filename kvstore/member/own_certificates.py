@@ -7,6 +7,7 @@ Their files exist only in memory, so a copy of the data directory gives no acces
 """
 
 import asyncio
+import ctypes
 import os
 import time
 import weakref
@@ -33,6 +34,15 @@ POLL_SECONDS: Final = 1.0
 # The host name that marks a member's certificate. Whatever a user is called, its certificate has no host name.
 PEER_NAME: Final = "member.kvstore.invalid"
 LOOPBACK: Final = ("localhost", "127.0.0.1", "::1")
+_MFD_CLOEXEC: Final = 1
+
+
+def _memfd_create() -> int:
+    """Call the C library, since portable builds of Python, such as conda-forge's, lack `os.memfd_create`."""
+    descriptor: int = ctypes.CDLL(None, use_errno=True).memfd_create(b"kvstore-tls", _MFD_CLOEXEC)
+    if descriptor < 0:
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+    return descriptor
 
 
 @final
@@ -40,14 +50,14 @@ class _MemoryFile:
     """A file without a disk, with a path for the ssl module and for the relay processes."""
 
     def __init__(self, content: bytes) -> None:
-        self._descriptor = os.memfd_create("kvstore-tls")
+        self._descriptor = _memfd_create()
         weakref.finalize(self, os.close, self._descriptor)
         self.path = Path("/proc/self").resolve() / "fd" / str(self._descriptor)
         self.replace(content)
 
     def replace(self, content: bytes) -> None:
         """Replace the file atomically."""
-        with open(os.memfd_create("kvstore-tls"), "wb", buffering=0) as file:
+        with open(_memfd_create(), "wb", buffering=0) as file:
             file.write(content)
             os.dup2(file.fileno(), self._descriptor, inheritable=False)
 

@@ -1,7 +1,7 @@
 """Validates --cluster-key, and lists the defaults that it changes."""
 
-import os
 import re
+import sys
 from dataclasses import dataclass, replace
 from ipaddress import ip_address
 from pathlib import Path
@@ -50,8 +50,8 @@ def cluster_key_settings(values: Values, has_data: bool) -> ClusterKeySettings |
             raise values.error("tls-san" if hosts else "moving-to-cluster-key", "--cluster-key is also required")
         return None
 
-    if not hasattr(os, "memfd_create"):
-        raise values.error("cluster-key", "needs Linux, and a Python with os.memfd_create; use your own CA here")
+    if sys.platform != "linux":
+        raise values.error("cluster-key", "needs Linux; use your own CA here")
     if values.text("rpc") == "grpcio":
         raise values.error("rpc", "grpcio does not support --cluster-key; use native")
     for flag in _REPLACED_FLAGS:

@@ -39,7 +39,7 @@ class Signer:
         """Return a token that is valid for an hour. A claim that is changed to None is left out."""
         claims = {"iss": self.url, "aud": [audience], "sub": SUBJECT, "exp": int(time.time()) + 3600} | changes
         payload = json.dumps({name: value for name, value in claims.items() if value is not None})
-        return jwt.PyJWS().encode(payload.encode(), self.key, "ES256", {"kid": self.key_id})
+        return jwt.PyJWS().encode(payload.encode(), jwt.Key.load(self.key, "ES256"), headers={"kid": self.key_id})
 
 
 class LocalIssuer(Signer):

@@ -72,7 +72,7 @@ class KubernetesIssuer:
         if not changes:
             return token
         claims = jwt.decode(token, options={"verify_signature": False}) | changes
-        return jwt.encode(claims, self._key, "RS256", jwt.get_unverified_header(token))
+        return jwt.encode(claims, jwt.Key.load(self._key, "RS256"), headers=jwt.get_unverified_header(token))
 
     def stop(self) -> None:
         if self._process is not None:

@@ -15,6 +15,7 @@ import socket
 import subprocess
 import sys
 import tempfile
+import threading
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from pathlib import Path
@@ -77,6 +78,11 @@ def shared_kvctl() -> str:
     return str(stack.enter_context(kvctl()) / "kvctl")
 
 
+def _kill_with_caller(connection: socket.socket, child: int) -> None:
+    select.select([connection], [], [])  # the caller sends nothing more, so this returns when it is gone
+    os.kill(child, signal.SIGKILL)
+
+
 def _serve(address: str, tool: str) -> None:
     """Fork a process for each connection. This function returns only in a forked process that is to run the tool."""
     with socket.socket(socket.AF_UNIX) as listener:
@@ -95,10 +101,7 @@ def _serve(address: str, tool: str) -> None:
     child = os.fork()
     if child:
         connection.sendall(b"%d\n" % child)
-        ended = os.pidfd_open(child)
-        if ended not in select.select([ended, connection], [], [])[0]:
-            os.kill(child, signal.SIGKILL)  # the caller was killed, so kill the tool too
-            os._exit(0)
+        threading.Thread(target=_kill_with_caller, args=(connection, child), daemon=True).start()
         _, status = os.waitpid(child, 0)
         with suppress(BrokenPipeError):  # the caller was killed just as the tool exited
             connection.sendall(b"%d\n" % os.waitstatus_to_exitcode(status))

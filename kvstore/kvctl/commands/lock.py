@@ -5,7 +5,7 @@ import os
 import signal
 from collections.abc import Coroutine, Iterator
 from contextlib import AsyncExitStack, contextmanager, suppress
-from typing import TYPE_CHECKING, Annotated, Any, Final, TypeAlias
+from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 STOP_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM)
 
-StopSignal: TypeAlias = "asyncio.Future[signal.Signals]"
+type StopSignal = asyncio.Future[signal.Signals]
 
 LOCK_LOST_MESSAGE: Final = "the lock was lost: kvctl could not renew its lease"
 LEADERSHIP_LOST_MESSAGE: Final = "kvctl could not renew its lease: another candidate may now be the leader"

@@ -9,7 +9,7 @@ without an implementation gets UNIMPLEMENTED.
 import inspect
 from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import aclosing
-from typing import Any, NoReturn, Self, TypeAlias, final
+from typing import Any, NoReturn, Self, final
 
 import grpc
 import grpc.aio
@@ -27,7 +27,7 @@ from kvstore.rpc.server.rules import AuditEvent
 
 log = structlog.get_logger(__name__)
 
-MethodHandler: TypeAlias = "grpc.RpcMethodHandler[Any, Any]"
+type MethodHandler = grpc.RpcMethodHandler[Any, Any]
 
 
 def behaviour_of(handler: Any) -> Any:

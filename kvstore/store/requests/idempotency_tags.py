@@ -85,10 +85,10 @@ def _canonical(method: bytes, raw: bytes) -> bytes:
     if isinstance(request, TaskSubmitRequest):
         _clear_traces(request)
 
-    raw: bytes = request.SerializeToString()
-    if isinstance(request, KeysTxnRequest) and _is_etcd_txn(raw):
+    encoded: bytes = request.SerializeToString()
+    if isinstance(request, KeysTxnRequest) and _is_etcd_txn(encoded):
         method = bytes([Op.TXN])  # the same txn has the same digest through either RPC
-    return method + raw
+    return method + encoded
 
 
 def _set_default_amount(increment: IncrementRequest) -> None:

@@ -38,7 +38,6 @@ SUITES = [
         arguments=ARGUMENTS,
         sides=("kvstore", "sqlite"),
         sources=SOURCES,
-        python="3.14",
         not_applicable=NOT_APPLICABLE,
     ),
 ]

@@ -47,7 +47,6 @@ class Suite:
     arguments: Sequence[str]  # passed to pytest
     sides: Sequence[str]  # "kvstore" and the framework's own backends. "redis" gets a server, at REDIS_URL.
     sources: Sequence[Source | Repository] = ()
-    python: str = ""  # a version from conda-forge; the default is the Python that runs this program
     # Maps a pattern for the end of a test id, such as "test_storage.py::*::test_x", to the reason why that test does
     # not apply to kvstore.
     not_applicable: Mapping[str, str] = field(default_factory=dict)
@@ -56,14 +55,13 @@ class Suite:
 def prepare(suite: Suite) -> Path:
     """Return a folder with the suite's sources, and with kvstore and the requirements installed in its .venv."""
     lock = ROOT / "requirements.lock"
-    pins = repr((suite.requirements, suite.sources, suite.python, ROOT, lock.read_text()))
+    pins = repr((suite.requirements, suite.sources, ROOT, lock.read_text()))
     folder = CACHE / f"backend-{sha256(pins.encode()).hexdigest()[:12]}"
     if not (folder / "ready").exists():
         shutil.rmtree(folder, ignore_errors=True)
         folder.mkdir(parents=True)
-        python = conda(f"python={suite.python}") / "python" if suite.python else sys.executable
         uv = Path(sys.executable).with_name("uv")
-        _run(uv, "venv", "--quiet", "--python", python, folder / ".venv")
+        _run(uv, "venv", "--quiet", "--python", sys.executable, folder / ".venv")
         packages = ["-c", lock, "-e", ROOT, *TOOLS, *suite.requirements]
         _run(uv, "pip", "install", "--quiet", "--python", folder / ".venv/bin/python", *packages)
         for source in suite.sources:

@@ -36,7 +36,7 @@ sysconfig.get_config_vars()
 sys.platform = "darwin"
 fcntl.F_FULLFSYNC, control = 51, fcntl.fcntl
 fcntl.fcntl = lambda file, command, *rest: os.fsync(file) if command == 51 else control(file, command, *rest)
-del os.fdatasync, os.posix_fadvise, os.posix_fallocate, os.sched_getaffinity, os.pipe2, os.pidfd_open, os.eventfd
+del os.fdatasync, os.posix_fadvise, os.posix_fallocate, os.sched_getaffinity, os.pipe2, os.eventfd
 del socket.TCP_INFO, socket.TCP_KEEPIDLE, socket.TCP_USER_TIMEOUT, socket.SO_PEERCRED
 """
 

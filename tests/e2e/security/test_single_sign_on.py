@@ -207,7 +207,7 @@ async def test_signing_key_rotates_and_users_change_their_password(make_cluster:
     await set_up(cluster)
 
     def is_accepted(key: str) -> bool:
-        token = jwt.encode({"username": "ann", "revision": 10**6, "exp": time.time() + 600}, key)
+        token = jwt.encode({"username": "ann", "revision": 10**6, "exp": time.time() + 600}, jwt.Key.load(key, "HS256"))
         try:
             cluster.kv().Range(pb.RangeRequest(key=b"a/k"), metadata=[("token", token)], timeout=WAIT_SECONDS)
         except grpc.RpcError:

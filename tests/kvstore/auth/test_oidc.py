@@ -56,15 +56,15 @@ def test_token_is_verified_once_and_is_valid_within_the_clock_skew() -> None:
 
 REFUSED = [
     (jwt.encode(CLAIMS, None, "none"), "not signed with"),
-    (jwt.encode(CLAIMS, b"\0" * 32, "HS256", {"kid": SIGNER.key_id}), "not signed with"),
+    (jwt.encode(CLAIMS, jwt.Key.load(b"\0" * 32, "HS256"), headers={"kid": SIGNER.key_id}), "not signed with"),
     (Signer(SIGNER.url).token(), "signature is invalid"),
-    (jwt.encode(CLAIMS, SIGNER.key, "ES256", {"kid": "other"}), "not among"),
+    (jwt.encode(CLAIMS, jwt.Key.load(SIGNER.key, "ES256"), headers={"kid": "other"}), "not among"),
     (SIGNER.token(iss=SIGNER.url + "/"), "its issuer"),
     *[(SIGNER.token(aud=audience), "its audience") for audience in (None, "kv", [], [["kvstore"]], {"kvstore": 1})],
     *[(SIGNER.token(exp=ends), "claim exp") for ends in (None, "never", float("nan"), True)],
     *[(SIGNER.token(sub=name), "claim sub") for name in (None, "", 7, "a\nb", "\ud800")],
     (SIGNER.token(padding="x" * 20_000), "larger than"),
-    (jwt.PyJWS().encode(b"[" * 5000, SIGNER.key, "ES256"), "well-formed"),
+    (jwt.PyJWS().encode(b"[" * 5000, jwt.Key.load(SIGNER.key, "ES256")), "well-formed"),
     ("a.b.c", "well-formed"),
 ]
 
@@ -78,7 +78,9 @@ def test_refusal_has_a_reason(token: str, reason: str) -> None:
 
 def test_tokens_of_members_are_left_to_them() -> None:
     assert tokens_of().verdict("simple.17") is None
-    assert tokens_of().verdict(jwt.encode({"username": "ann", "revision": 1}, b"\0" * 32)) is None
+    assert (
+        tokens_of().verdict(jwt.encode({"username": "ann", "revision": 1}, jwt.Key.load(b"\0" * 32, "HS256"))) is None
+    )
 
 
 @pytest.mark.parametrize("flag", [None, False, "false", True])

@@ -159,9 +159,9 @@ def test_jwt_is_accepted_only_with_the_configured_algorithm(tmp_path: Path) -> N
 
     head = part(json.dumps({"alg": "HS256", "typ": "JWT"}).encode()) + b"." + part(json.dumps(claims).encode())
     confused = head + b"." + part(hmac.new(public, head, hashlib.sha256).digest())
-    for token in (none, confused.decode(), pyjwt.encode(claims, private, algorithm="RS512")):
+    for token in (none, confused.decode(), pyjwt.encode(claims, pyjwt.Key.load(private, "RS512"))):
         assert table.check(token, 1000.0) is None
-    assert table.check(pyjwt.encode(claims, private, algorithm="RS256"), 1000.0) == Identity("root", 9)
+    assert table.check(pyjwt.encode(claims, pyjwt.Key.load(private, "RS256")), 1000.0) == Identity("root", 9)
 
 
 BAD_CLAIMS: list[dict[str, Any]] = [

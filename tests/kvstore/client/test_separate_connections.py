@@ -10,7 +10,7 @@ from kvstore.client import Client, SyncClient, errors
 from kvstore.pb.tasks_pb2 import Task
 from tests.kvstore.store.live import Live
 from tests.support.relay import Relay
-from tests.support.waiting import until
+from tests.support.waiting import until, wait_for
 
 TTL = 600
 
@@ -57,6 +57,7 @@ async def test_renewals_and_workers_open_their_connections_on_first_use(relay):
 async def test_sync_client_renews_a_lock_on_a_further_connection(relay):
     def count_links():
         with connect(relay, SyncClient) as client, client.lock("export", ttl=TTL):
+            wait_for(lambda: len(relay.links) > 1)  # the first renewal is delayed
             return len(relay.links)
 
     assert await asyncio.to_thread(count_links) == 2

@@ -74,7 +74,7 @@ def test_the_type_decides_how_a_key_is_read(keys, fields):
         ({"name": b"\xff"}, "name: Input should be a valid string"),
         ({"hosts": b"secret"}, "hosts: "),
         ({"hosts/0": b"a", "hosts/2": b"secret"}, "hosts: "),
-        ({"hosts": b"[" * 100_000}, "recursion"),
+        ({"hosts": b"[" * 100_000}, "while decoding a JSON array"),
         ({"db/tags": b'["secret"]'}, "db/port: Field required"),
         ({"db": b"secret", "db/port": b"1"}, "db/port is below a key that has a value"),
         ({"name": b"crash"}, "a bug of the model"),

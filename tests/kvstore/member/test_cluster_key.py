@@ -193,7 +193,7 @@ def test_host_that_no_certificate_can_hold_is_blamed_on_its_flag(flag: str, text
 
 
 def test_key_is_refused_on_a_system_without_memory_files(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.delattr("os.memfd_create")
+    monkeypatch.setattr("sys.platform", "darwin")
     with pytest.raises(SettingsError, match=r"^--cluster-key: .*Linux"):
         resolve({"cluster-key": "k"}, {})
 

@@ -115,6 +115,7 @@ def test_any_body_gets_a_well_formed_response_and_leaks_nothing(path: str, parts
                 code = error["grpc_code"] if isinstance(error, dict) else answer["code"]
                 assert code in (2, 3, 8), answer
         assert methods.open == 0
+        await asyncio.sleep(0)  # a cancelled task ends in the next turn of the loop
         assert asyncio.all_tasks() == {asyncio.current_task()}, "no task is left"
 
     asyncio.run(run())
