@@ -20,7 +20,8 @@ from kvstore.tasks.workflows.loop.context import branch_context, switch_attempt_
 
 # A branch's *serial* is its hash. A run counts them up from a checksum of its id, shifted left by this many bits.
 _SERIAL_BITS: Final = 12
-_WAIT_FOR_NAMES: Final = ("wait_for", "_wait_in_place")
+_NEW_WAIT_FOR_NAME: Final = "_wait_in_place"  # so that a run can go back to a worker of 0.7 on Python 3.11
+_WAIT_FOR_NAMES: Final = ("wait_for", _NEW_WAIT_FOR_NAME)
 
 _LIBRARIES: Final = ("asyncio", "threading", "contextlib", "kvstore.tasks", "kvstore.contrib")
 
@@ -219,13 +220,13 @@ class Branches:
         arguments = [values.get(name) for name in parameters]
         identifying = [argument for argument in arguments if type(argument) in (str, int)]
         if code is asyncio.wait_for.__code__:
-            return [self._recorded_wait_for_name(parent, identifying) or code.co_name, *identifying]
+            return [self._recorded_wait_for_name(parent, identifying) or _NEW_WAIT_FOR_NAME, *identifying]
         return [code.co_name, *identifying]
 
     def _recorded_wait_for_name(self, parent: Branch, arguments: list[object]) -> str:
         """Return the name that the coroutine of `asyncio.wait_for` has in the journal, or "" if it has none yet.
 
-        Releases up to 0.7 recorded another name on Python 3.11. A run keeps the name of its journal.
+        In releases up to 0.7, the name depended on the version of Python. A run keeps the name of its journal.
         """
         if not self._wait_for_name:
             for name in _WAIT_FOR_NAMES:

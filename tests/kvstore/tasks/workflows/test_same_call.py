@@ -155,8 +155,7 @@ async def test_released_journal_replays_on_each_python(history, monkeypatch, nam
     assert (await history.finish(released_journal.workflow(history, wf.finish)), history.done) == ("finished", [])
 
 
-def test_new_journal_has_all_that_a_released_worker_compares(monkeypatch):
-    name_wait_for(monkeypatch, "_wait_in_place")
+def test_new_journal_has_all_that_a_released_worker_compares():
     for new, old in zip(run_virtually(released_journal.record()), released_entries(), strict=True):
         assert (new.key, new.call, new.branch) == (old.key, old.call, old.branch)
         assert new.numbers[: len(old.numbers)] == old.numbers
