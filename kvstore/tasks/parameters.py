@@ -7,6 +7,7 @@ Here the hints come from `greet`, but a caller's first argument is `user`, as th
 """
 
 import inspect
+from annotationlib import Format
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from inspect import Parameter
@@ -105,6 +106,7 @@ def _hint(annotation: Any, namespace: dict[str, Any]) -> Any:
 
 
 def _signature(function: Callable[..., Any], *, follow_wrapped: bool) -> inspect.Signature:
-    with suppress(ValueError, NameError):  # some built-in functions have no signature
-        return inspect.signature(function, follow_wrapped=follow_wrapped)
+    with suppress(ValueError):  # some built-in functions have no signature
+        # With this format, a name that is imported under TYPE_CHECKING spoils only its own annotation.
+        return inspect.signature(function, follow_wrapped=follow_wrapped, annotation_format=Format.FORWARDREF)
     return inspect.signature(lambda *args, **kwargs: None)

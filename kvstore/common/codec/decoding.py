@@ -24,13 +24,13 @@ from kvstore.common.codec.hints import (
     VALUE_FIELD,
     WRAPPED_KEY_PREFIX,
     field_hints,
+    is_named,
     is_named_tuple,
     is_plain,
     is_record,
     is_union_with_str,
     item_hints,
     origin_of,
-    type_name,
     union_members,
     unwrap,
 )
@@ -150,7 +150,7 @@ def _decode_text_key(text: str, hint: Any) -> Any:
 def decode_union(data: Any, alternatives: list[Any]) -> Any:
     """Decode as the type in the data's tag. Without a tag, prefer a plain type, and then the first that fits."""
     if isinstance(data, dict) and data.keys() == {TYPE_FIELD, VALUE_FIELD}:
-        named = [alternative for alternative in alternatives if type_name(alternative) == data[TYPE_FIELD]]
+        named = [alternative for alternative in alternatives if is_named(alternative, data[TYPE_FIELD])]
         if named:  # an unknown name is ignored
             alternatives = named
         data = data[VALUE_FIELD]

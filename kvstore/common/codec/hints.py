@@ -1,7 +1,9 @@
 """Inspects type annotations. A `hint` is an annotation such as `list[int]`, and its `origin` is the bare `list`."""
 
 import dataclasses
+import re
 import sys
+from annotationlib import Format, call_evaluate_function, get_annotations
 from collections import abc
 from collections.abc import Mapping
 from functools import lru_cache
@@ -22,6 +24,7 @@ UNIONS: Final = (Union, UnionType)
 # A tagged value of a union has these two fields: its type's name and its data.
 TYPE_FIELD: Final = "$type"
 VALUE_FIELD: Final = "$value"
+_UNION_NAME: Final = "UnionType"  # the name of `X | Y` in stored tags, which have it from Python before 3.14
 # A dict key that could be mistaken for a str is wrapped in an object with this field.
 KEY_FIELD: Final = "$key"
 WRAPPED_KEY_PREFIX: Final = f'{{"{KEY_FIELD}":'
@@ -55,7 +58,8 @@ def unwrap(hint: Any) -> tuple[Any, Any]:
     if isinstance(hint, NewType):
         return unwrap(hint.__supertype__)
     if isinstance(hint, TypeAliasType):  # a `type X = ...` statement
-        return unwrap(resolve(hint.__value__, {}))
+        value = call_evaluate_function(hint.evaluate_value, Format.FORWARDREF, owner=hint)
+        return unwrap(resolve(value, {}))
     return hint, get_origin(hint) or hint
 
 
@@ -77,7 +81,8 @@ def field_hints(hint: Any) -> dict[str, Any]:
     for base in reversed(origin.__mro__):
         module = sys.modules.get(base.__module__)
         namespace = {**getattr(module, "__dict__", {}), base.__name__: base}  # a class may refer to itself
-        for name, annotation in getattr(base, "__annotations__", {}).items():
+        namespace |= {parameter.__name__: parameter for parameter in base.__type_params__}
+        for name, annotation in get_annotations(base, format=Format.FORWARDREF).items():
             fields[name] = _substitute(resolve(annotation, namespace), type_arguments)
     return fields
 
@@ -112,8 +117,14 @@ def tagged(data: Any, hint: Any) -> dict[str, Any]:
 
 def type_name(hint: Any) -> str:
     arguments = get_args(hint)
-    name = getattr(origin_of(hint), "__name__", str(hint))
+    origin = origin_of(hint)
+    name = _UNION_NAME if origin is Union else getattr(origin, "__name__", str(hint))
     return f"{name}[{','.join(map(type_name, arguments))}]" if arguments else name
+
+
+def is_named(hint: Any, tag: Any) -> bool:
+    """Whether a tag names this type. Before Python 3.14, `Optional[X]` and `Union[X, Y]` had a name of their own."""
+    return type_name(hint) == re.sub(r"\bUnion\[", f"{_UNION_NAME}[", str(tag))
 
 
 def is_union_with_str(hint: Any) -> bool:
