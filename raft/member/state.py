@@ -14,6 +14,8 @@ from raft.errors import RaftError
 _to_json: Final = json.JSONEncoder(separators=(",", ":"), allow_nan=False).encode
 _from_json: Final = json.JSONDecoder().raw_decode
 _SCALARS: Final = frozenset({str, int, float, bool, type(None)})
+# How deep `json` can go depends on the stack and on the version of Python. In 3.11 it stops before 1,000 levels.
+_DEPTH_MAX: Final = 900
 _LIKE_OTHER_KEY: Final = re.compile(rb'"(?:[-\d][-+.e\d]*|true|false|null)":')
 
 
@@ -83,9 +85,23 @@ def encode(value: Any) -> bytes:
 def encode_command(value: Any) -> bytes:
     """Like `encode`, but also raise TypeError if a key of a dict would come back as a string."""
     data = encode(value)
+    if len(data) > 2 * _DEPTH_MAX and _is_too_deep(value, data):  # only some members might be able to decode it
+        raise ValueError(f"the command is nested more than {_DEPTH_MAX} levels deep")
     if changes_keys(value, data):
         raise TypeError("JSON would turn a key of the command into a string; use str(key), or a list of pairs")
     return data
+
+
+def _is_too_deep(value: Any, encoded: bytes) -> bool:
+    if encoded.startswith(b"b") or encoded.count(b"[") + encoded.count(b"{") <= _DEPTH_MAX:
+        return False
+    level = [value]
+    for _ in range(_DEPTH_MAX + 1):
+        containers = [one for one in level if isinstance(one, dict | list | tuple)]
+        if not containers:
+            return False
+        level = [item for one in containers for item in (one.values() if isinstance(one, dict) else one)]
+    return True
 
 
 def changes_keys(value: Any, encoded: bytes | None = None) -> bool:
