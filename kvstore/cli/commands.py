@@ -15,6 +15,7 @@ from kvstore.cli.options import VERSION_OPTION, option
 from kvstore.cli.replay import replay
 from kvstore.cli.restore import restore
 from kvstore.cli.worker import worker
+from kvstore.common.paths import is_dir
 from kvstore.settings.flags import SETTINGS
 
 app = typer.Typer(
@@ -109,7 +110,7 @@ def proto() -> None:
     """
     package = Path(__file__).resolve().parents[1]
     packaged = package / "proto"  # setup.py copies the checkout's folder to there
-    typer.echo(packaged if packaged.is_dir() else package.parent / "proto")
+    typer.echo(packaged if is_dir(packaged) else package.parent / "proto")
 
 
 @app.command(cls=Command)

@@ -17,6 +17,7 @@ from kvstore.cli.etcd import go_flags
 from kvstore.cli.serve import USAGE_ERROR
 from kvstore.common import hangups
 from kvstore.common.fsync import sync_directory
+from kvstore.common.paths import exists
 from kvstore.settings.clustering import has_data
 from kvstore.settings.flags import SETTINGS
 from kvstore.settings.sources import merge_sources
@@ -81,7 +82,7 @@ def _prepare(flags: Mapping[str, str]) -> dict[str, str]:
                 KVCTL_FILE.unlink()
         return variables
 
-    if not key.exists():
+    if not exists(key):
         data_dir = values.path("data-dir") or Path(f"{values.text('name')}.kvstore")
         if has_data(data_dir):
             raise SettingsError(

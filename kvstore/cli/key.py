@@ -11,6 +11,7 @@ import typer
 
 from kvstore.cli.help import Command, Group
 from kvstore.common.client_urls import CREDENTIAL_FILES
+from kvstore.common.paths import exists
 
 app = typer.Typer(cls=Group, help="Create a cluster key, or the credentials of a user.")
 
@@ -65,7 +66,7 @@ def _replace(path: Path, content: bytes) -> None:
         new = Path(folder, path.name)
         new.write_bytes(content)
         new.chmod(0o600)
-        if path.exists():
+        if exists(path):
             old = path.stat()
             os.chown(new, old.st_uid, old.st_gid)
             new.chmod(stat.S_IMODE(old.st_mode))

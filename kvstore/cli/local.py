@@ -24,6 +24,7 @@ from rich.live import Live
 from rich.table import Table
 
 from kvstore.cli.local_cluster import POLL_SECONDS, LocalCluster, LocalError, LocalMember, check_ports, exit_message
+from kvstore.common.paths import exists
 
 LAYOUT_FILE: Final = "local.json"  # records the cluster's size and base port in its data directory
 
@@ -55,7 +56,7 @@ def kvctl_command() -> str:
     script = Path(sys.executable).parent / "kvctl"
     if shutil.which("kvctl") == str(script):
         return "kvctl"
-    if not script.exists():
+    if not exists(script):
         return f"{sys.executable} -m kvstore.kvctl.main"
     relative = os.path.relpath(script)
     return str(script) if relative.startswith("..") else relative
@@ -89,7 +90,7 @@ def _record_or_check_layout(path: Path, size: int, base_port: int) -> None:
     file = path / LAYOUT_FILE
     try:
         path.mkdir(mode=0o700, parents=True, exist_ok=True)
-        if not file.exists():
+        if not exists(file):
             file.write_text(json.dumps(layout))
             return
         stored = json.loads(file.read_text())

@@ -7,6 +7,7 @@ shipped log is the copy of the Raft log that members write to a backup destinati
 from pathlib import Path
 from typing import Literal
 
+from kvstore.common.paths import exists, glob, is_dir
 from kvstore.operations.backup.complete import archive, bucket
 from kvstore.operations.backup.complete.codec import BackupError
 from kvstore.operations.backup.complete.drivers import Transient
@@ -28,7 +29,7 @@ def source_kind(path: str) -> SourceKind:
     """Detect which kind of source is at `path`. Raises BackupError if it is not a usable source."""
     source = bucket.Bucket(path)
     _refuse_timelines_folder(source, path)
-    if source.folder is not None and source.folder.is_dir():
+    if source.folder is not None and is_dir(source.folder):
         return _kind_of_folder(source, source.folder, path)
 
     # An object store's URL does not show whether it names a folder or a file. Try it as a folder first. If it turns out
@@ -69,11 +70,11 @@ def _kind_of_folder(source: bucket.Bucket, folder: Path, path: str) -> SourceKin
         return "data directory"
     if has_log(source):
         return "shipped log"
-    if (folder / "member/snap/db").exists():
+    if exists(folder / "member/snap/db"):
         raise BackupError(f"{path} belongs to etcd; give --from {folder}/member/snap/db --skip-hash-check")
 
     # The names of backups sort by time.
-    newest = max(folder.glob(archive.FILE_NAME.format("*", "*")), default=None)
+    newest = max(glob(folder, archive.FILE_NAME.format("*", "*")), default=None)
     advice = f"; its newest backup is {newest}" if newest else ""
     raise BackupError(f"{path} is not a data directory and has no shipped log{advice}")
 

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Final
 
 from kvstore.common.memory_limits import available_bytes
+from kvstore.common.paths import exists
 from kvstore.errors import Code, KvError
 
 _MIB: Final = 1 << 20
@@ -19,7 +20,7 @@ MEMORY_RESERVE_BYTES: Final = 64 * _MIB
 def free_disk_bytes(path: Path) -> int:
     """Return the free space on the disk that holds `path`, which need not exist yet. Raises OSError."""
     path = path.absolute()
-    nearest = next(folder for folder in (path, *path.parents) if folder.exists())
+    nearest = next(folder for folder in (path, *path.parents) if exists(folder))
     disk = os.statvfs(nearest)
     return disk.f_bavail * disk.f_frsize
 

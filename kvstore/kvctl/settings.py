@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import Final
 
 from kvstore.common.client_urls import TOKEN_FILE_VARIABLE, URL_VARIABLE, ClientUrl, parse_endpoints
+from kvstore.common.paths import exists
 from kvstore.common.redaction import shown_path
 from kvstore.settings.values import RawValue, RawValues, Setting, SettingsError, Values, check_known, variables
 
@@ -175,7 +176,7 @@ def _file_layer(path: Path | None, environment: Mapping[str, str]) -> RawValues:
     """Read the file of --config. Without a `path`, read the default file if it exists."""
     if path is None:
         path = Path(environment.get("XDG_CONFIG_HOME") or os.path.expanduser("~/.config"), "kvctl.yaml")
-        if not path.exists():
+        if not exists(path):
             return {}
     from kvstore.settings.file import as_text, read_mapping  # imported lazily, because YAML is slow to load
 

@@ -6,6 +6,7 @@ from contextlib import AbstractContextManager, nullcontext, redirect_stdout
 from pathlib import Path
 from typing import IO
 
+from kvstore.common.paths import exists, is_dir, is_file
 from kvstore.kvctl.failures import usage
 
 
@@ -28,7 +29,7 @@ def _is_stream(path: Path) -> bool:
     # /dev/stdout looks like a regular file if the output is redirected, so detect it as a link into an fd/ directory.
     if path.is_symlink() and path.readlink().parent.name == "fd":
         return True
-    return path.exists() and not path.is_file() and not path.is_dir()
+    return exists(path) and not is_file(path) and not is_dir(path)
 
 
 def printing_beside(path: Path) -> AbstractContextManager[object]:

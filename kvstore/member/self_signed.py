@@ -6,6 +6,7 @@ import os
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
+from kvstore.common.paths import exists
 from kvstore.rpc.address import host_of, host_port
 from kvstore.settings.config import ServerConfig
 from kvstore.settings.tls import TlsFiles
@@ -28,7 +29,7 @@ def make_certificates(config: ServerConfig) -> None:
 def _make_if_missing(files: TlsFiles | None, urls: tuple[str, ...]) -> None:
     if files is None or not files.generated_years:  # there is no TLS, or the user provides the certificate
         return
-    if files.cert_file.exists() and files.key_file.exists():
+    if exists(files.cert_file) and exists(files.key_file):
         return
     hosts = {host_of(host_port(url)) for url in urls}
     _make_certificate(files, sorted(hosts))

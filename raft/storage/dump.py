@@ -118,7 +118,11 @@ class LogImage:
 def read_log(path: Path) -> LogImage:
     """Read a log directory. Raises OSError; everything that is wrong in the files is in `problems`."""
     image = LogImage(path)
-    origins = _origins(image, sorted(path.glob("*.log")))
+    try:
+        files = sorted(file for file in path.iterdir() if file.suffix == ".log")  # `glob` would hide a disk error
+    except FileNotFoundError:
+        files = []
+    origins = _origins(image, files)
     chain: int | None = None
     for file, read in origins:
         if chain is not None and (read.previous, read.origin.base_index) != (chain, image.last_index):

@@ -336,7 +336,20 @@ def shared_errors(source: Source) -> list[str]:
     ]
 
 
-RULES = [layers, bans, imported_tests, leftovers, machine_paths, docstrings, swallowed, shared_errors]
+def hidden_errors(source: Source) -> list[str]:
+    """Report calls of the methods of `Path` that take an unreadable path for an absent one."""
+    exempt = ("kvstore/testing/", "kvstore/operations/backup/complete/drivers.py")  # the latter asks an `os.DirEntry`
+    if not source.path.startswith("kvstore/") or source.path.startswith(exempt):
+        return []
+    return [
+        f"{source.path}:{node.lineno} hides a disk error: use {node.func.attr} of kvstore.common.paths"
+        for node in source.nodes
+        if isinstance(node, ast.Call) and isinstance(node.func, ast.Attribute)
+        if node.func.attr == "glob" or (node.func.attr in {"exists", "is_dir", "is_file"} and not node.args)
+    ]
+
+
+RULES = [layers, bans, imported_tests, leftovers, machine_paths, docstrings, swallowed, shared_errors, hidden_errors]
 
 
 @pytest.mark.parametrize("rule", RULES, ids=lambda rule: rule.__name__)
@@ -459,6 +472,7 @@ BAD = [
     (shared_errors, "raft/node.py", "raise TIMEOUT from None"),
     (shared_errors, "raft/node.py", "raise errors.TIMEOUT"),
     (shared_errors, "raft/node.py", "raise TIMEOUT if late else error"),
+    (hidden_errors, "kvstore/store/data/repair.py", "(path / DAMAGED).exists()"),
     (long_parts, "raft/node.py", "x = 1\n" * (FILE_LINES + 1)),
     (long_parts, "raft/node.py", "def f():\n" + "    x = 1\n" * FUNCTION_LINES),
 ]

@@ -11,6 +11,7 @@ from typing import Annotated, Final
 
 import typer
 
+from kvstore.common.paths import exists
 from kvstore.kvctl.commands.keys import put_if
 from kvstore.kvctl.context import NoTable
 from kvstore.kvctl.copying import read_deadlines
@@ -54,7 +55,7 @@ async def edit(context: NoTable, key: Annotated[str, typer.Argument(help="The ke
             is_unchanged = txn.mod_revision(raw_key).equals(result.kvs[0].mod_revision if result.kvs else 0)
             write_result(await put_if(context.client, [is_unchanged], request), context.write_out)
     except BaseException:
-        if file.exists() and file.read_bytes() != original:
+        if exists(file) and file.read_bytes() != original:
             say(f"Your text is in {file}")
         else:
             shutil.rmtree(folder)

@@ -13,6 +13,7 @@ import typer
 
 from kvstore.cli.progress import Progress
 from kvstore.client.types import KeyValue
+from kvstore.common.paths import is_dir
 from kvstore.kvctl.context import Context
 from kvstore.kvctl.copying import Warnings, pages, read_deadlines
 from kvstore.kvctl.documents import Values, write_json_document, write_yaml_document
@@ -83,7 +84,7 @@ def _format_of(destination: Path) -> Format | None:
     if is_stdout(destination):
         return Format.JSONL
     named = format_by_name(destination) if "." in destination.name else None
-    if named is None or destination.is_dir():
+    if named is None or is_dir(destination):
         return None
     if named not in (Format.JSONL, Format.JSON, Format.YAML):
         raise usage(f"export: cannot write {named}; name a .jsonl, .json or .yaml file, or a directory")
@@ -244,7 +245,7 @@ def _make_root(root: Path) -> str:
 
 def _make_private_folder(path: Path) -> None:
     for folder in (*reversed(path.parents), path):  # with `parents=True`, only the last one would get the mode
-        if not folder.is_dir():
+        if not is_dir(folder):
             folder.mkdir(mode=0o700, exist_ok=True)
 
 

@@ -10,6 +10,7 @@ import typer
 
 from kvstore.cli.progress import Progress
 from kvstore.client import errors
+from kvstore.common.paths import exists
 from kvstore.kvctl.context import Context
 from kvstore.kvctl.failures import ExitCode, Failure, LeftOut, explain
 from kvstore.kvctl.formats import base64_text, counted, quote, say, size, write, write_json
@@ -105,7 +106,7 @@ async def import_(
         if dry_run:
             _preview(context, items, reader.format_name)
         else:
-            if acked and not acked.exists():
+            if acked and not exists(acked):
                 acked.touch(0o600)  # it names keys
             with acked.open("wb") if acked else nullcontext() as acked_file:
                 importer = Import(context.client, acked_file, left_out, leased, retry_seconds)

@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+from kvstore.common.paths import exists, is_dir
 from kvstore.kvctl.copying import INTERNAL_SKIPPED, is_protected
 from kvstore.kvctl.failures import Failure, LeftOut
 from kvstore.kvctl.formats import quote
@@ -45,9 +46,9 @@ class Source:
     @contextmanager
     def checked(self) -> Iterator[tuple[Iterator[Item], int]]:
         """Yield the items in key order, and their number. Raises Failure if the source is refused."""
-        if str(self.path) != "-" and not self.path.exists():
+        if str(self.path) != "-" and not exists(self.path):
             raise Failure(f"{self.path}: no such file or directory; check the path")
-        if str(self.path) != "-" and self.path.is_dir():
+        if str(self.path) != "-" and is_dir(self.path):
             files = self._check_files()
             yield self._skip_unwritable(iter(files)), len(files)
         else:

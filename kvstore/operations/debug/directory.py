@@ -5,6 +5,8 @@ import os
 from pathlib import Path
 from typing import Final
 
+from kvstore.common.paths import glob, is_dir, is_file
+
 LOG: Final = "log"
 CURRENT: Final = "CURRENT"  # the file that names the state's directory; older data directories lack it
 STATE: Final = "state"
@@ -18,7 +20,7 @@ class NotThere(Exception):
 def log_directory(path: Path) -> Path:
     """Return the Raft log's directory, given that directory or the data directory. Raises NotThere."""
     for candidate in (path / LOG, path):
-        if candidate.is_dir() and any(candidate.glob("*.log")):
+        if is_dir(candidate) and any(glob(candidate, "*.log")):
             return candidate
     raise NotThere(f"{path} holds no Raft log; give a member's data directory, or its {LOG}/")
 
@@ -26,17 +28,17 @@ def log_directory(path: Path) -> Path:
 def state_directory(path: Path) -> Path:
     """Return the current state's directory, given that directory or the data directory. Raises NotThere."""
     current = path / CURRENT
-    if current.is_file() and not _is_rocksdb(path):  # a RocksDB directory has its own CURRENT file
+    if is_file(current) and not _is_rocksdb(path):  # a RocksDB directory has its own CURRENT file
         folder_name = current.read_text().split()[-1]  # the file has a format and a name, such as "1 state-120"
         return path / folder_name
     for candidate in (path / STATE, path):
-        if candidate.is_dir() and _is_rocksdb(candidate):
+        if is_dir(candidate) and _is_rocksdb(candidate):
             return candidate
     raise NotThere(f"{path} holds no state; give a member's data directory, or its {STATE} directory")
 
 
 def _is_rocksdb(path: Path) -> bool:
-    return any(path.glob("MANIFEST-*"))
+    return any(glob(path, "MANIFEST-*"))
 
 
 def is_in_use(path: Path) -> bool:

@@ -23,6 +23,7 @@ import structlog
 
 from kvstore.common import failpoints
 from kvstore.common.headroom import require_disk
+from kvstore.common.paths import exists
 from kvstore.errors import KvError
 from kvstore.operations.backup.etcd.save import SnapshotFiles
 from kvstore.operations.erasure.leftovers import purge_log, wait_for_deletions
@@ -218,7 +219,7 @@ class LocalErasure:
         """Return the names of all frozen copies, snapshot files, incoming stores and replaced stores."""
         folders = self._folders
         paths = [*folders.orphans(), folders.partial_folder(folders.partial_index())]
-        return {path.name for path in paths if path.exists()}
+        return {path.name for path in paths if exists(path)}
 
     def _read_finished(self) -> _Finished:
         if self._store.erasures:

@@ -23,6 +23,7 @@ import structlog
 
 from kvstore.audit_log.record import operator, recording
 from kvstore.common.daemon_threads import in_daemon_thread
+from kvstore.common.paths import is_dir
 from kvstore.common.redaction import redact_urls
 from kvstore.operations.backup.complete.archive import job_files
 from kvstore.operations.backup.complete.bucket import Bucket
@@ -146,7 +147,7 @@ async def _list_backups(root: Bucket, config: ServerConfig) -> _Backups:
 
 
 def _find_backups(root: Bucket, must_exist: bool) -> _Backups:
-    if must_exist and root.folder and not root.folder.is_dir():
+    if must_exist and root.folder and not is_dir(root.folder):
         raise BackupError("the folder does not exist; mount it, or create it for a new cluster")
     in_root = [root.url(name) for name, _ in job_files(root)]
     timelines = [Timeline.of(root, name) for name in timeline_names(root)]

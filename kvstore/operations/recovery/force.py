@@ -19,6 +19,7 @@ import structlog
 
 from kvstore.audit_log.record import operator, recording
 from kvstore.common.fsync import sync_directory
+from kvstore.common.paths import exists
 from kvstore.operations.recovery.epoch_end import SeenRevisions, end_epoch
 from kvstore.operations.recovery.first_state import drop_unfinished, next_lineage, operator_notes
 from kvstore.operations.recovery.log_tail import read_tail
@@ -74,7 +75,7 @@ async def force_new_cluster(config: ServerConfig) -> None:
             raise BootstrapError(f"data directory {path} belongs to member {identity.name!r}, not to {config.name!r}")
         if is_marked_corrupt(path):
             raise RestoreError("this member was found to be corrupt")
-        if (path / LOST_ENTRIES_FILE).exists():
+        if exists(path / LOST_ENTRIES_FILE):
             raise RestoreError("this member has lost acknowledged writes, so prefer another survivor")
         with recording("ForceNewCluster", **operator()):
             await _force(config, identity)
@@ -139,7 +140,7 @@ async def _rewrite_copy(config: ServerConfig, identity: Identity, copy: _StoreCo
         await replay(store, [copy.unapplied_entries])
         former_members = ClusterTable(store).members()
         own = _own_member(config, identity, store)
-        is_leftover_flag = (config.data_dir / FORCED_FILE).exists()
+        is_leftover_flag = exists(config.data_dir / FORCED_FILE)
         if is_leftover_flag and former_members == [own] and not copy.unapplied_entries:
             return None
         if own.id in isolated_members(store):
@@ -173,7 +174,7 @@ def _own_member(config: ServerConfig, identity: Identity, store: MvccStore) -> M
 
 def _refuse_repeated_force(path: Path) -> None:
     """Each start with the flag creates FORCED_FILE, and each start without it deletes the file (data/directory.py)."""
-    if (path / FORCED_FILE).exists():
+    if exists(path / FORCED_FILE):
         raise BootstrapError(
             "--force-new-cluster was also set at the last start, and the cluster has other members now; remove "
             f"the flag, or delete {path / FORCED_FILE} if you mean to remove those members"

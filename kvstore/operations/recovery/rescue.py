@@ -15,6 +15,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
+from kvstore.common.paths import exists, is_file
 from kvstore.common.times import shown_ns
 from kvstore.operations.backup.complete import disk
 from kvstore.operations.debug.directory import NotThere, state_directory
@@ -36,7 +37,7 @@ _ADVICE: Final = "restore from another member's directory or a backup"
 
 
 def is_data_directory(data_dir: Path) -> bool:
-    return (data_dir / MEMBER_FILE).is_file() or (data_dir / CURRENT_FILE).is_file()
+    return is_file(data_dir / MEMBER_FILE) or is_file(data_dir / CURRENT_FILE)
 
 
 def directory_source(data_dir: Path, meter: Meter, before_index: int = INDEX_MAX) -> Source:
@@ -67,7 +68,7 @@ def _cause_of(error: StoreCorrupt) -> str:
 @contextmanager
 def _locked(data_dir: Path) -> Iterator[None]:
     """Hold the directory's lock, so that no member runs on it. Nothing is written to the directory."""
-    if not (data_dir / LOCK_FILE).exists():
+    if not exists(data_dir / LOCK_FILE):
         yield
         return
     with (data_dir / LOCK_FILE).open("rb") as lock:
@@ -81,7 +82,7 @@ def _locked(data_dir: Path) -> Iterator[None]:
 def _copy_store(data_dir: Path, copy_dir: Path, meter: Meter) -> None:
     """Copy the store's files. Hard links are avoided: a later `chown` or disk fault would affect both directories."""
     try:
-        files = [file for file in state_directory(data_dir).iterdir() if file.is_file()]
+        files = [file for file in state_directory(data_dir).iterdir() if is_file(file)]
     except NotThere, FileNotFoundError, IndexError, UnicodeDecodeError:
         files = []
     if not any(file.name == "CURRENT" for file in files):  # without this file, RocksDB would create an empty store
@@ -149,6 +150,6 @@ def _health_notes(data_dir: Path) -> list[str]:
     notes = []
     if is_marked_corrupt(data_dir):
         notes.append("this member was found to be corrupt and was waiting for a repair; prefer another one")
-    if (data_dir / LOST_ENTRIES_FILE).exists():
+    if exists(data_dir / LOST_ENTRIES_FILE):
         notes.append("this member had lost acknowledged writes; prefer another one")
     return notes

@@ -21,6 +21,7 @@ from typing import Final, NamedTuple
 
 from kvstore.common.fsync import sync_directory
 from kvstore.common.headroom import free_disk_bytes
+from kvstore.common.paths import exists, is_dir
 from kvstore.operations.backup.etcd import file, load
 from kvstore.operations.backup.etcd.bbolt.reader import BboltError
 from kvstore.operations.backup.etcd.file import OnProgress, SnapshotFileError
@@ -172,7 +173,7 @@ def new_directory(target: Path) -> Iterator[Path]:
     Raises RestoreError. File errors inside the block are converted to RestoreError too.
     """
     # An existing directory may be a mount point, a link or the working directory, so fill it instead of replacing it.
-    finished = target / RESTORED_DIRECTORY if target.is_dir() else target
+    finished = target / RESTORED_DIRECTORY if is_dir(target) else target
     staging_dir = Path(f"{finished}{PART}")
     with _as_restore_errors(target):
         _check_target(target)
@@ -203,22 +204,22 @@ def _as_restore_errors(target: Path) -> Iterator[None]:
 
 
 def _check_target(target: Path) -> None:
-    if target.exists() and not _is_empty_directory(target):
+    if exists(target) and not _is_empty_directory(target):
         raise RestoreError(f"{target} already exists; give another --data-dir, or move it away")
-    if (target / LOCK_FILE).exists():
+    if exists(target / LOCK_FILE):
         # A failed start leaves the lock file behind, so test the lock itself. This fails if a member holds it.
         os.close(take_lock(target))
     target.parent.mkdir(parents=True, exist_ok=True)
 
 
 def _is_empty_directory(path: Path) -> bool:
-    return path.is_dir() and _LEFTOVERS.issuperset(os.listdir(path))
+    return is_dir(path) and _LEFTOVERS.issuperset(os.listdir(path))
 
 
 def _remove_leftovers(staging_dir: Path) -> None:
     """Remove what an interrupted attempt has left."""
     for path in staging_dir.iterdir():
-        if path.is_dir():
+        if is_dir(path):
             shutil.rmtree(path)
         elif path.name != LOCK_FILE:
             path.unlink()

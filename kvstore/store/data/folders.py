@@ -27,6 +27,7 @@ import structlog
 from kvstore.common import failpoints
 from kvstore.common.fsync import sync_directory, write_synced
 from kvstore.common.headroom import free_disk_bytes
+from kvstore.common.paths import exists, is_dir
 from raft.types import Index
 
 log = structlog.get_logger(__name__)
@@ -83,7 +84,7 @@ class StateFolders:
 
     def _migrate_old_state(self) -> None:
         old = self.path / OLD_STATE
-        if old.exists() and not self.current.exists():
+        if exists(old) and not exists(self.current):
             old.rename(self.current)
             sync_directory(self.path)
 
@@ -124,7 +125,7 @@ class StateFolders:
     def switch_to(self, index: Index) -> None:
         """Make state-`index` the current folder. The folder must be complete and durable."""
         folder = self.state(index)
-        assert folder.is_dir()
+        assert is_dir(folder)
         self._write_current(folder.name)
         self.current = folder
 
@@ -152,7 +153,7 @@ class StateFolders:
         """Remove what an earlier process left behind. Call it only before this process takes any snapshot."""
         for path in self.orphans():
             log.info("removing the remains of an interrupted snapshot", name=path.name)
-            if path.is_dir():
+            if is_dir(path):
                 shutil.rmtree(path)
             else:
                 path.unlink()

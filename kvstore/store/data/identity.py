@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import Final
 
 from kvstore.common.fsync import replace_durably, sync_directory
+from kvstore.common.paths import exists
 from kvstore.settings.config import ServerConfig
 from kvstore.store.data.folders import RECOVERY
 from kvstore.store.data.layout import (
@@ -100,7 +101,7 @@ def adopt_restored(path: Path) -> Identity | None:
     start resumes an interrupted move. Returns the restored identity, or None if nothing was moved.
     """
     restored = path / RESTORED_DIRECTORY
-    if not (restored / MEMBER_FILE).exists():
+    if not exists(restored / MEMBER_FILE):
         return None
     identity = read_identity(path)
     if identity is not None and identity.bootstrapped:

@@ -13,6 +13,7 @@ from contextlib import closing, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 
+from kvstore.common.paths import exists
 from kvstore.store.data.folders import RECOVERY, StateFolders
 from kvstore.store.data.identity import Identity, write_identity
 from kvstore.store.data.layout import FEATURES_FILE, LOG_DIRECTORY, MEMBER_FILE, BootstrapError
@@ -99,7 +100,7 @@ class Opener:
             cluster=cluster,
             folders=folders,
             lock=self.lock,
-            bootstraps_with_features=(self.path / FEATURES_FILE).exists(),
+            bootstraps_with_features=exists(self.path / FEATURES_FILE),
         )
 
     def first_log_index(self) -> int:

@@ -25,6 +25,7 @@ from typing import Final
 import structlog
 
 from kvstore.common.fsync import replace_durably, sync_directory
+from kvstore.common.paths import exists
 from kvstore.errors import Code, KvError
 from kvstore.pb.rpc_pb2 import HashKVRequest, HashKVResponse
 from kvstore.settings.config import ServerConfig
@@ -75,15 +76,15 @@ def mark(path: Path, reason: str, members: list[MemberRecord], *, is_decided: bo
 
 
 def is_marked_doubtful(path: Path) -> bool:
-    return (path / DOUBTFUL).exists()
+    return exists(path / DOUBTFUL)
 
 
 def is_marked_corrupt(path: Path) -> bool:
-    return (path / DAMAGED).exists()
+    return exists(path / DAMAGED)
 
 
 def is_repaired(path: Path) -> bool:
-    return (path / REPAIRED).exists()
+    return exists(path / REPAIRED)
 
 
 def named_source(path: Path) -> int:

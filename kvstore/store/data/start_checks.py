@@ -8,6 +8,7 @@ from pathlib import Path
 
 import structlog
 
+from kvstore.common.paths import exists
 from kvstore.settings.config import ServerConfig
 from kvstore.settings.flags import DEFAULT_PEER_URLS
 from kvstore.store.data.folders import CURRENT_FILE, OLD_STATE, RECOVERY
@@ -33,7 +34,7 @@ log = structlog.get_logger(__name__)
 
 def check_no_restore(path: Path) -> None:
     for part in (Path(f"{path}{PART}"), path / (RESTORED_DIRECTORY + PART)):
-        if part.exists():
+        if exists(part):
             raise BootstrapError(
                 f"a restore to {path} is running or was interrupted; let it finish, run it again, or delete {part}"
             )
@@ -41,11 +42,11 @@ def check_no_restore(path: Path) -> None:
 
 def check_empty(path: Path) -> None:
     for name in (LOG_DIRECTORY, OLD_STATE, CURRENT_FILE):
-        if (path / name).exists():
+        if exists(path / name):
             raise BootstrapError(
                 f"data directory {path} has {name} but no {MEMBER_FILE}; restore that file. {RECOVERY}"
             )
-    if (path / "member" / "wal").exists():
+    if exists(path / "member" / "wal"):
         raise BootstrapError(
             f"data directory {path} belongs to etcd, whose files kvstore cannot use; to keep its data, save a snapshot "
             "with etcd and pass it to `kvstore restore --from FILE` (docs/guides/migrate-from-etcd.md)"
@@ -64,7 +65,7 @@ async def check_restart(config: ServerConfig, stored: Identity, channel_factory:
             f"give this member's own --data-dir, or --name={stored.name}"
         )
     lost_entries = path / LOST_ENTRIES_FILE
-    if lost_entries.exists():
+    if exists(lost_entries):
         reason = lost_entries.read_text(encoding="utf-8").strip()
         raise BootstrapError(describe_problem(path, reason))
 

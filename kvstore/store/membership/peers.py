@@ -12,6 +12,7 @@ import structlog
 
 from kvstore.common import levels
 from kvstore.common.headroom import is_disk_nearly_full
+from kvstore.common.paths import exists
 from kvstore.errors import NO_LEADER
 from kvstore.pb.command_pb2 import MemberPublish
 from kvstore.pb.peer_pb2 import MemberRow, MemberView
@@ -57,7 +58,7 @@ class Peers:
         self.rejections = Rejections(replica, self._lists, request_newer_lists=self.views.schedule_all)
 
         initial_ids = [member.id for member in replica.cluster.first()]
-        self._was_voter = replica.member_id in initial_ids or (replica.config.data_dir / VOTED_FILE).exists()
+        self._was_voter = replica.member_id in initial_ids or exists(replica.config.data_dir / VOTED_FILE)
         self._shared_names: dict[str, list[str]] = {}  # the ids of the members of each name that is not unique
         # The server sets these two, and `view` tells the peers.
         self.is_stopping = False

@@ -6,6 +6,7 @@ from typing import Annotated, TypeAlias
 
 import typer
 
+from kvstore.common.paths import exists, is_dir
 from kvstore.kvctl.failures import Failure, usage
 from kvstore.kvctl.standard_output import is_stdout
 
@@ -28,7 +29,7 @@ def check_output(path: Path, key_file: Path | None = None) -> None:
         if sys.stdout.isatty():
             raise usage("standard output is a terminal; redirect it, or give the name of a file")
         return
-    if key_file is not None and path.exists() and path.samefile(key_file):
+    if key_file is not None and exists(path) and path.samefile(key_file):
         raise usage(f"{path} is the key file; give the backup another name")
-    if not path.parent.is_dir():
+    if not is_dir(path.parent):
         raise Failure(f"cannot create {path}: {path.parent} is not a directory")

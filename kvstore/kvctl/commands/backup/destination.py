@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 import typer
 
 from kvstore.client.types import Peer, Shipping
+from kvstore.common.paths import is_file
 from kvstore.common.times import shown_ns
 from kvstore.kvctl.context import Context, NoFields
 from kvstore.kvctl.failures import Failure, reported
@@ -97,7 +98,7 @@ async def backup_init(
 
     with reported(folder):
         path = Bucket(folder).folder  # None for an object store
-        if path is None or path.is_file():
+        if path is None or is_file(path):
             raise Failure(f"{escaped(folder)} is not a directory")
         initialize(path)
         if _only_root_can_write(path):

@@ -4,6 +4,7 @@ from typing import Annotated
 
 import typer
 
+from kvstore.common.paths import is_dir
 from kvstore.kvctl.commands.backup.output import TITLES, backup_json, backup_row
 from kvstore.kvctl.context import NoFields
 from kvstore.kvctl.failures import Failure, reported
@@ -36,7 +37,7 @@ async def backup_list(
 def _find_backups(folder: str) -> list[Listed]:
     """Return the backups, named by their full paths or URLs. If there are none, say so."""
     bucket = Bucket(folder)  # its `folder` is None for an object store
-    if bucket.folder is not None and not bucket.folder.is_dir():
+    if bucket.folder is not None and not is_dir(bucket.folder):
         raise Failure(f"{folder} is not a directory")
 
     backups = [backup._replace(name=bucket.url(backup.name)) for backup in list_backups(bucket)]

@@ -6,6 +6,7 @@ from typing import Annotated
 import typer
 
 from kvstore.cli.progress import Progress
+from kvstore.common.paths import is_dir
 from kvstore.kvctl.commands.backup.arguments import KeyFile
 from kvstore.kvctl.commands.backup.output import print_result
 from kvstore.kvctl.context import SimpleOrJson
@@ -80,7 +81,7 @@ def _is_folder(location: str) -> bool:
     """Return whether the location is a folder. For a URL, this may query the object store."""
     bucket = Bucket(location)
     if bucket.folder is not None:  # a local path
-        return bucket.folder.is_dir()
+        return is_dir(bucket.folder)
     if location.endswith(".db"):
         return False
     try:

@@ -9,6 +9,7 @@ from typing import IO, Final
 
 from kvstore.common.fsync import sync_directory
 from kvstore.common.headroom import require_disk
+from kvstore.common.paths import is_dir
 from kvstore.errors import KvError
 from kvstore.operations.backup.complete.codec import BackupError
 
@@ -31,7 +32,7 @@ def create_private(path: Path) -> IO[bytes]:
 
 def make_folder(path: Path) -> None:
     """Create a directory and its parents durably."""
-    if not path.is_dir():
+    if not is_dir(path):
         make_folder(path.parent)
         path.mkdir(exist_ok=True)
         sync_directory(path.parent)
@@ -40,7 +41,7 @@ def make_folder(path: Path) -> None:
 @contextmanager
 def replacing(path: Path, suffix: str = PART) -> Iterator[IO[bytes]]:
     """Open PATH.part for a `with` block. On success the file durably replaces PATH; on an error it is deleted."""
-    if path.is_dir():
+    if is_dir(path):
         raise IsADirectoryError(errno.EISDIR, os.strerror(errno.EISDIR), str(path))
     part = path.with_name(path.name + suffix)
     # The temporary file may exist already, because of a crash or because another process is writing it. Such a process

@@ -32,6 +32,7 @@ from typing import Final, final
 import structlog
 
 from kvstore.common.fsync import sync_directory
+from kvstore.common.paths import exists, glob
 from kvstore.operations.backup.complete import disk
 from kvstore.operations.backup.complete.archive import job_files
 from kvstore.operations.backup.complete.bucket import Bucket
@@ -68,12 +69,12 @@ def initialize(folder: Path, marker: str | None = None) -> str:
 
 def newest(folder: Path) -> str:
     """Return a folder's newest marker, or "" if it has none."""
-    return max([path.name for path in folder.glob(f"{PREFIX}*[0-9]")], default=_NO_MARKER)
+    return max([path.name for path in glob(folder, f"{PREFIX}*[0-9]")], default=_NO_MARKER)
 
 
 def has_notes(data_dir: Path) -> bool:
     """Whether the member has noted any folder's marker. Earlier releases wrote no notes."""
-    return any(data_dir.glob(f"{_NOTE_PREFIX}*"))
+    return any(glob(data_dir, f"{_NOTE_PREFIX}*"))
 
 
 def note_source(source: Path, data_dir: Path) -> None:
@@ -126,7 +127,7 @@ class Identity:
 
     def note_in_use(self) -> None:
         """Note that the folder is in use already, so that this member refuses an empty folder at the same path."""
-        if not self._note_file.exists():
+        if not exists(self._note_file):
             self._write_note(_ANY_MARKER)
 
     def check(self) -> None:
@@ -149,7 +150,7 @@ class Identity:
 
     def _find_marker(self, note: _Note) -> str:
         """Return the noted marker if the folder has it, or else its newest marker, or _NO_MARKER."""
-        if note.is_dated and (self._folder / note.marker).exists():
+        if note.is_dated and exists(self._folder / note.marker):
             return note.marker
         return newest(self._folder)
 
@@ -193,7 +194,7 @@ class Identity:
         return f"mount it, or accept it as it is with `kvctl backup init {self._folder}`"
 
     def _read_note(self) -> _Note:
-        return _Note(self._note_file.read_text()) if self._note_file.exists() else _Note()
+        return _Note(self._note_file.read_text()) if exists(self._note_file) else _Note()
 
     def _write_note(self, marker: str) -> None:
         with disk.replacing(self._note_file) as file:

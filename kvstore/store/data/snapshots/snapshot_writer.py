@@ -19,6 +19,7 @@ from typing import Final, final
 import structlog
 
 from kvstore.common.fsync import sync_directory, sync_file, write_behind
+from kvstore.common.paths import exists
 from kvstore.store.data.folders import StateFolders
 from kvstore.store.data.layout import PART
 from kvstore.store.data.snapshots.snapshot_reader import TAG_PREFIX
@@ -79,7 +80,7 @@ class FolderWriter(SnapshotWriter):
                     f"the state in use is already named after entry {meta.index}; "
                     "a snapshot can replace it after the cluster's next write"
                 )
-            if self._folders.state(meta.index).exists():
+            if exists(self._folders.state(meta.index)):
                 raise SnapshotFailed(f"the snapshot of entry {meta.index} is already being installed")
 
             self._meta = meta
@@ -93,7 +94,7 @@ class FolderWriter(SnapshotWriter):
         """Reuse the folder of the previous snapshot, and keep only complete files that the new snapshot has too."""
         previous_folder = self.folder
         self.index = index  # this changes `self.folder`
-        if previous_folder.exists():
+        if exists(previous_folder):
             previous_folder.rename(self.folder)
         self.folder.mkdir(mode=0o700, exist_ok=True)
         file_ids = {file.sha256 for file in self._files.values()}
@@ -105,7 +106,7 @@ class FolderWriter(SnapshotWriter):
         """Return how many bytes of a file have already arrived: all, or none."""
         if not file.size:
             self._append(file, 0, b"")  # `write` is never called for an empty file
-        return file.size if (self.folder / file.sha256).exists() else 0
+        return file.size if exists(self.folder / file.sha256) else 0
 
     def _check_room(self, needed: int) -> None:
         free = self._folders.free_bytes()
@@ -121,7 +122,7 @@ class FolderWriter(SnapshotWriter):
             if self._meta is None:
                 raise SnapshotFailed("the partial snapshot has been discarded")
             file = self._files[name]
-            if (self.folder / file.sha256).exists():
+            if exists(self.folder / file.sha256):
                 return  # a file with the same content has already arrived
             try:
                 self._append(file, offset, data)

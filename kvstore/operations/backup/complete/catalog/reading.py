@@ -15,6 +15,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import replace
 from typing import Final
 
+from kvstore.common.paths import glob
 from kvstore.operations.backup.complete.archive import Header, describe, job_files
 from kvstore.operations.backup.complete.bucket import Bucket, split_location
 from kvstore.operations.backup.complete.catalog.choosing import Catalog
@@ -112,7 +113,7 @@ def _first_identity(root: Bucket) -> str:
     """Return the name of the oldest file that identifies the folder (identity.py), or "". Object stores have none."""
     if root.folder is None:
         return ""
-    identities = [path.name for path in root.folder.glob(f"{IDENTITY}*[0-9]")]
+    identities = [path.name for path in glob(root.folder, f"{IDENTITY}*[0-9]")]
     return min(identities, default="")
 
 

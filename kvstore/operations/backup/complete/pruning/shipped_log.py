@@ -14,6 +14,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+from kvstore.common.paths import exists
 from kvstore.operations.backup.complete import disk
 from kvstore.operations.backup.complete.timeline import Base, Part, Timeline
 
@@ -64,7 +65,7 @@ def drop_before(timeline: Timeline, index: int) -> None:
 def reserve_bytes(folder: Path, store_bytes: int) -> int:
     """Return the bytes to keep free: room for one scheduled backup, plus 10% of the disk (at most 2 GiB)."""
     folder = folder.absolute()
-    nearest_existing = next(path for path in (folder, *folder.parents) if path.exists())
+    nearest_existing = next(path for path in (folder, *folder.parents) if exists(path))
     total = shutil.disk_usage(nearest_existing).total
     return store_bytes + min(total // 10, RESERVE_BYTES_MAX)
 

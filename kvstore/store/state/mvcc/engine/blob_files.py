@@ -15,6 +15,8 @@ from typing import Final
 
 import google_crc32c
 
+from kvstore.common.paths import glob
+
 _FILE_HEADER_BYTES: Final = 30
 _RECORD_HEADER: Final = Struct("<QQQII")
 _CHECKED_BYTES: Final = 24  # the part of a record's header that its first CRC covers
@@ -31,7 +33,7 @@ def corrupt_blob(folder: Path, row: bytes) -> str:
     # The lowest key at or after `row` that has been found so far. It has no meaning while `candidates` is empty.
     nearest_key = b""
     candidates: list[tuple[Path, int]] = []  # after a compaction, several files may hold the same value
-    for path in sorted(folder.glob("*.blob")):
+    for path in sorted(glob(folder, "*.blob")):
         for offset, key in _record_keys(path):
             if key is None:  # the record's header is corrupt
                 return f"{path} offset {offset}"
