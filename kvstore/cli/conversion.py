@@ -15,7 +15,8 @@ from typing import Annotated, Any, get_args, get_origin, get_type_hints
 
 def skip_needless_conversions(command: Any, ctx: Any) -> None:
     """Adjust the parameters of a command that typer has built."""
-    hints = get_type_hints(command.callback, include_extras=True) if command.callback else {}
+    # typer's wrapper lacks the annotations that were assigned to the function.
+    hints = get_type_hints(command.callback.__wrapped__, include_extras=True) if command.callback else {}
     for parameter in command.get_params(ctx):
         if parameter.callback and parameter.default is None and getattr(parameter, "is_flag", False):
             parameter.default = False  # for --help and the like; typer would convert None, but not a bool

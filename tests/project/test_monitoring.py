@@ -9,7 +9,6 @@ the rules in a real Prometheus.
 import json
 import re
 import shutil
-import ssl
 import subprocess
 from collections import defaultdict
 from collections.abc import Callable
@@ -25,6 +24,7 @@ import yaml
 
 from kvstore.pb import quota_pb2, quota_pb2_grpc, rpc_pb2_grpc, tasks_pb2, tasks_pb2_grpc
 from kvstore.pb import rpc_pb2 as pb
+from kvstore.rpc.tls import client_context
 from tests.project.docs.pages import headings
 from tests.support.certificates import Certificates
 from tests.support.cluster import Cluster, Member
@@ -246,7 +246,7 @@ def succeeds(call: Any, request: Any) -> bool:
 
 def scraped(member: Member) -> list[str]:
     assert member.tls is not None
-    context = ssl.create_default_context(cafile=member.tls.ca)
+    context = client_context(member.tls.ca)
     context.load_cert_chain(member.tls.client.cert, member.tls.client.key)
     with urlopen(f"{member.client_url}/metrics", context=context) as answer:
         text = answer.read().decode()

@@ -129,7 +129,7 @@ def test_library_distribution_runs_the_counter_with_only_grpcio_and_protobuf(tmp
     with zipfile.ZipFile(package) as packed:
         code = {name for name in packed.namelist() if name.endswith(".py")}
     assert code == {file.relative_to(ROOT).as_posix() for file in (ROOT / "raft").rglob("*.py")}
-    programs = installed(tmp_path, *OLDEST, package, "grpcio==1.72.*", "protobuf==6.31.*")
+    programs = installed(tmp_path, *OLDEST, package, "grpcio==1.75.*", "protobuf==6.31.*")
     assert run_library_counter(programs) == ["1", "2", "3"]
     found = json.loads(run(UV, "pip", "list", "--format=json", "--python", programs.parent, folder=tmp_path))
     assert {one["name"] for one in found} - {"typing-extensions"} == {"grpcio", "protobuf", "kvstore-raft-library"}

@@ -27,11 +27,18 @@ class SyncPast[T](Blocking[Past[T]]):
 class SyncPastKeys(Blocking[PastKeys]):
     """The keys of a range at a past revision."""
 
-    def __init__(self, target: PastKeys) -> None:
-        super().__init__(target)
-        self.revision = target.revision
-        self.time_ns = target.time_ns  # Unix time of the revision, or 0 if it is unknown
-        self.kvs = SyncPast(target.kvs)
+    @property
+    def revision(self) -> int:
+        return self._target.revision
+
+    @property
+    def time_ns(self) -> int:
+        """Unix time of the revision, or 0 if it is unknown."""
+        return self._target.time_ns
+
+    @property
+    def kvs(self) -> SyncPast[KeyValue]:
+        return SyncPast(self._target.kvs)
 
     def __iter__(self) -> Iterator[KeyValue]:
         return iter(self.kvs)
@@ -40,13 +47,25 @@ class SyncPastKeys(Blocking[PastKeys]):
 class SyncDifferences(Blocking[Differences]):
     """The differences between two revisions."""
 
-    def __init__(self, target: Differences) -> None:
-        super().__init__(target)
-        self.from_revision = target.from_revision
-        self.to_revision = target.to_revision
-        self.from_time_ns = target.from_time_ns
-        self.to_time_ns = target.to_time_ns
-        self.items = SyncPast(target.items)
+    @property
+    def from_revision(self) -> int:
+        return self._target.from_revision
+
+    @property
+    def to_revision(self) -> int:
+        return self._target.to_revision
+
+    @property
+    def from_time_ns(self) -> int:
+        return self._target.from_time_ns
+
+    @property
+    def to_time_ns(self) -> int:
+        return self._target.to_time_ns
+
+    @property
+    def items(self) -> SyncPast[Difference]:
+        return SyncPast(self._target.items)
 
     def __iter__(self) -> Iterator[Difference]:
         return iter(self.items)

@@ -24,6 +24,7 @@ from wsproto.events import AcceptConnection, Request, TextMessage
 from kvstore.client import Client, errors
 from kvstore.errors import STRANGER
 from kvstore.rpc import ChannelTls
+from kvstore.rpc.tls import client_context
 from tests.jepsen.network import Network
 from tests.jepsen.probe import missing, probe
 from tests.support.certificates import NAMES, Authority, KeyFiles, Pair
@@ -73,7 +74,7 @@ class Site:
     def connect(self, port: int) -> ssl.SSLSocket:
         """Connect from the stranger's machine to m1, without a certificate."""
         plain = self.network.inside("stranger", lambda: socket.create_connection((self.m1, port), WAIT_SECONDS))
-        return ssl.create_default_context(cafile=self.authority.path).wrap_socket(plain, server_hostname=self.m1)
+        return client_context(self.authority.path).wrap_socket(plain, server_hostname=self.m1)
 
     def request(self, port: int, method: str, path: str, body: str = "") -> tuple[int, str]:
         with closing(HTTPSConnection(self.m1, port)) as connection:

@@ -26,6 +26,10 @@ _WAIT_FOR_NAMES: Final = ("wait_for", _NEW_WAIT_FOR_NAME)
 _LIBRARIES: Final = ("asyncio", "threading", "contextlib", "kvstore.tasks", "kvstore.contrib")
 
 
+def is_untracked(future: object) -> bool:
+    return type(future) is asyncio.Future  # the futures that the run's loop creates are subclasses
+
+
 @final
 class Branch(asyncio.Task[Any]):
     """A task of a run's loop.
@@ -135,8 +139,7 @@ class Branch(asyncio.Task[Any]):
 
     def note_blocked(self, awaited: Any) -> None:
         branches = self.branches
-        is_untracked = type(awaited) is asyncio.Future  # the futures that the run's loop creates are subclasses
-        if is_untracked:
+        if is_untracked(awaited):
             branches.awaiting_untracked.add(self)
         elif branches.awaiting_untracked:  # only saves the call of `__hash__` in the usual case of an empty set
             branches.awaiting_untracked.discard(self)
