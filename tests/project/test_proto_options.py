@@ -16,7 +16,7 @@ ETCD = {
     "etcdserverpb/rpc.proto": ("go.etcd.io/etcd/api/v3/etcdserverpb", "io.etcd.jetcd.api.JetcdProto"),
     "mvccpb/kv.proto": ("go.etcd.io/etcd/api/v3/mvccpb", "io.etcd.jetcd.api.Kv"),
 }
-# The files that the manual generates beside jetcd, and the first words of etcd's messages that jetcd 0.8.6 lacks.
+# The files that the manual generates beside jetcd, and the first words of etcd's messages that jetcd 0.8.7 lacks.
 BESIDE_JETCD = [f"kvstore/v1/{name}.proto" for name in ("history", "keys", "quota", "tasks")]
 NOT_IN_JETCD = ("AuthStatus", "Downgrade", "LeaseCheckpoint", "LeaseLeases", "LeaseStatus", "RangeStream")
 

@@ -200,12 +200,12 @@ def test_generated_java_works_beside_jetcd(tmp_path: Path) -> None:
     machine = platform.machine().replace("aarch64", "aarch_64")
     shell(
         f"""
-        mvn -q -B dependency:copy-dependencies -DoutputDirectory=lib -Dplatform=linux-{machine}
+        mvn -q -B enforcer:enforce dependency:copy-dependencies -DoutputDirectory=lib -Dplatform=linux-{machine}
         chmod +x lib/*.exe
         sed -i '/rpc Leases(/d' proto/kvstore/v1/keys.proto
         lib/protoc-3*.exe --fatal_warnings --plugin=protoc-gen-grpc-java=$(echo lib/protoc-gen-grpc-java-*.exe) \\
             -I proto --java_out=. --grpc-java_out=. proto/kvstore/v1/{{history,keys,quota,tasks}}.proto
-        javac -cp 'lib/*' -d classes BesideJetcd.java kvstore/v1/*.java
+        javac --release 25 -cp 'lib/*' -d classes BesideJetcd.java kvstore/v1/*.java
         """,
         tmp_path,
     )
