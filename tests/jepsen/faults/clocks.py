@@ -32,7 +32,7 @@ def library() -> Path:
     if not path.exists():
         path.parent.mkdir(parents=True, exist_ok=True)
         part = path.with_suffix(f".{os.getpid()}")  # another run may be compiling it too
-        command = ["gcc", "-O2", "-shared", "-fPIC", "-o", str(part), str(SOURCE), "-ldl"]
+        command = ["gcc", "-std=c23", "-O2", "-shared", "-fPIC", "-o", str(part), str(SOURCE)]
         done = subprocess.run(command, capture_output=True, text=True, check=False)
         if done.returncode:
             raise OSError(f"gcc cannot compile {SOURCE.name}: {done.stderr[:200]}")

@@ -19,8 +19,9 @@
 #include <time.h>
 #include <unistd.h>
 
-#define SECOND 1000000000LL
-#define YEARS_30 (30LL * 365 * 86400)
+constexpr int64_t SECOND = 1'000'000'000;
+constexpr time_t YEARS_30 = 30 * 365 * 86'400;
+
 #define REAL(name) ({ static typeof(name) *found; found ? found : (found = dlsym(RTLD_NEXT, #name)); })
 
 static double speed = 1;
@@ -37,19 +38,19 @@ static int64_t true_time(clockid_t clock) {
     return nanoseconds(&now);
 }
 
-__attribute__((constructor)) static void start(void) {
+[[gnu::constructor]] static void start() {
     started = true_time(CLOCK_MONOTONIC);
     if (getenv("SKEW_SPEED")) speed = atof(getenv("SKEW_SPEED"));
     if (getenv("SKEW_FILE")) {
         int file = open(getenv("SKEW_FILE"), O_RDONLY);
-        offset = mmap(NULL, sizeof *offset, PROT_READ, MAP_SHARED, file, 0);
+        offset = mmap(nullptr, sizeof *offset, PROT_READ, MAP_SHARED, file, 0);
         if (offset == MAP_FAILED) abort();
         close(file);
     }
 }
 
 int clock_gettime(clockid_t clock, struct timespec *now) {
-    int is_wall = clock == CLOCK_REALTIME || clock == CLOCK_REALTIME_COARSE;
+    bool is_wall = clock == CLOCK_REALTIME || clock == CLOCK_REALTIME_COARSE;
     int64_t time;
     if (is_wall) {
         time = true_time(CLOCK_REALTIME) + *offset + (int64_t)((true_time(CLOCK_MONOTONIC) - started) * (speed - 1));
@@ -62,7 +63,7 @@ int clock_gettime(clockid_t clock, struct timespec *now) {
     return 0;
 }
 
-int gettimeofday(struct timeval *now, void *zone) {
+int gettimeofday(struct timeval *now, [[maybe_unused]] void *zone) {
     struct timespec exact;
     clock_gettime(CLOCK_REALTIME, &exact);
     TIMESPEC_TO_TIMEVAL(now, &exact);
@@ -114,5 +115,5 @@ int epoll_pwait(int poller, struct epoll_event *events, int count, int milliseco
 }
 
 int epoll_wait(int poller, struct epoll_event *events, int count, int milliseconds) {
-    return epoll_pwait(poller, events, count, milliseconds, NULL);
+    return epoll_pwait(poller, events, count, milliseconds, nullptr);
 }
