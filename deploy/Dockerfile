@@ -1,10 +1,10 @@
 # One member of a cluster. Build it from the project's root: docker build -f deploy/Dockerfile -t kvstore .
 # `make docker COMPILE_KVSTORE=0` builds it with the plain build.
 #
-# On a machine that reaches Debian's mirrors but no image registry, run `make docker-base` as root while Docker is running.
-# It builds the base images with debootstrap, which must be installed, and fetches the wheels. This then needs no package
-# index: docker build -f deploy/Dockerfile --build-arg PIP_NO_INDEX=1 -t kvstore .
-FROM python:3.11 AS build
+# On a machine that reaches Debian's mirrors and conda-forge but no image registry, run `make docker-base` as root while
+# Docker is running. It builds the base images with debootstrap and micromamba, which must be installed, and fetches the wheels.
+# This then needs no package index: docker build -f deploy/Dockerfile --build-arg PIP_NO_INDEX=1 -t kvstore .
+FROM python:3.14 AS build
 ARG PIP_NO_INDEX
 WORKDIR /src
 # The lock includes the s3 extra.
@@ -25,7 +25,7 @@ ARG COMPILE_KVSTORE=1
 RUN PYTHONPATH=/opt/mypyc /opt/kvstore/bin/pip install --no-cache-dir --no-deps --no-build-isolation . && \
     /opt/kvstore/bin/pip uninstall --yes --quiet setuptools pip
 
-FROM python:3.11-slim
+FROM python:3.14-slim
 COPY --from=build /opt/kvstore /opt/kvstore
 # A new volume takes the owner of the folder that it is mounted on. A user that OpenShift chooses is in the group root.
 RUN useradd --system --uid 10001 --user-group --home-dir /var/lib/kvstore --create-home kvstore && \

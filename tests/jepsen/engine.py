@@ -20,8 +20,8 @@ import time
 
 from tests.jepsen.guard import ROOT, Guarded
 
-BASE = "python:3.11-slim"
-BUILDER = "python:3.11"
+BASE = "python:3.14-slim"
+BUILDER = "python:3.14"
 IMAGE = "kvstore:jepsen"
 STATE = ROOT / "build" / "docker"
 WHEELS = ROOT / "build" / "wheels"
