@@ -3,6 +3,7 @@
 // For each message of the topic "signups", it submits the task greet(name), runs that task as a worker, and signals the
 // greeting to the workflow run that the message's header "run" names.
 const { readFileSync } = require("node:fs");
+const { isIP } = require("node:net");
 const path = require("node:path");
 const { setTimeout: sleep } = require("node:timers/promises");
 const { promisify } = require("node:util");
@@ -28,6 +29,10 @@ const grpcOptions = { "grpc.keepalive_time_ms": 10000, "grpc.keepalive_timeout_m
 const team = process.env.TEAM ? `${process.env.TEAM}.` : "";
 // CREDENTIALS names a folder of `kvstore key credentials`, whose certificate is the login. Without one, TLS is off.
 const folder = process.env.CREDENTIALS;
+// grpc-js sends the host as the TLS server name. Node.js refuses an address there, and every call would be retried for ever.
+if (folder && endpoints.some((endpoint) => isIP(endpoint.replace(/^\[|\]?:\d+$/g, "")))) {
+  throw new Error("with CREDENTIALS, give the members' host names, such as localhost:2379, and not their IP addresses");
+}
 const [rootCertificate, privateKey, certChain] = folder ? ["ca.crt", "tls.key", "tls.crt"].map((name) => readFileSync(path.join(folder, name))) : [];
 const credentials = folder ? grpc.credentials.createSsl(rootCertificate, privateKey, certChain) : grpc.credentials.createInsecure();
 const etcd = new Etcd3({ hosts: endpoints, grpcOptions, credentials: folder ? { rootCertificate, privateKey, certChain } : undefined });

@@ -171,6 +171,10 @@ async def test_example_runs_as_the_user_of_a_team(
         async with App(f"kvstores://{target}?credentials={ann}", task_defaults={"queue": "shop.welcomes"}) as app:
             run = await app.submit(app.workflow(name="welcome")(welcome))
             await app.client.publish("shop.signups", "Ann", headers={"run": run.id})
+            if example[0] == "node":
+                refused = await asyncio.to_thread(subprocess.run, [*example, target], capture_output=True, timeout=60)
+                assert b"Error: with CREDENTIALS, give the members' host names" in refused.stderr
+                target = target.replace("127.0.0.1", "localhost")
             with running([*example, target]):
                 async with working(app):
                     assert await run.result(timeout=60) == "Hello, Ann"
