@@ -171,6 +171,10 @@ async def test_example_runs_as_the_user_of_a_team(
         async with App(f"kvstores://{target}?credentials={ann}", task_defaults={"queue": "shop.welcomes"}) as app:
             run = await app.submit(app.workflow(name="welcome")(welcome))
             await app.client.publish("shop.signups", "Ann", headers={"run": run.id})
+            if example[0] == "node":
+                refused = await asyncio.to_thread(subprocess.run, [*example, target], capture_output=True, timeout=60)
+                assert b"Error: with CREDENTIALS, give the members' host names" in refused.stderr
+                target = target.replace("127.0.0.1", "localhost")
             with running([*example, target]):
                 async with working(app):
                     assert await run.result(timeout=60) == "Hello, Ann"
@@ -200,12 +204,12 @@ def test_generated_java_works_beside_jetcd(tmp_path: Path) -> None:
     machine = platform.machine().replace("aarch64", "aarch_64")
     shell(
         f"""
-        mvn -q -B dependency:copy-dependencies -DoutputDirectory=lib -Dplatform=linux-{machine}
+        mvn -q -B enforcer:enforce dependency:copy-dependencies -DoutputDirectory=lib -Dplatform=linux-{machine}
         chmod +x lib/*.exe
         sed -i '/rpc Leases(/d' proto/kvstore/v1/keys.proto
         lib/protoc-3*.exe --fatal_warnings --plugin=protoc-gen-grpc-java=$(echo lib/protoc-gen-grpc-java-*.exe) \\
             -I proto --java_out=. --grpc-java_out=. proto/kvstore/v1/{{history,keys,quota,tasks}}.proto
-        javac -cp 'lib/*' -d classes BesideJetcd.java kvstore/v1/*.java
+        javac --release 25 -cp 'lib/*' -d classes BesideJetcd.java kvstore/v1/*.java
         """,
         tmp_path,
     )
