@@ -62,7 +62,7 @@ Edit
   docs                build the manual into build/site; a broken link fails
 Verify and measure
   test-all            all tests, with more random cases and new seeds; hours
-  test-compiled       many kinds of requests on a quickly compiled build (tcc)
+  test-compiled       many kinds of requests on an unoptimized compiled build
   sim                 simulate all levels, or LEVEL=member SEED=1..60
   trace               print every event of the simulation of SEED=n
   jepsen              inject faults into real members (root)
@@ -226,10 +226,9 @@ $(DEV_READY): requirements-dev.lock $(RUN_READY)
 sbom.json: requirements.lock $(DEV_READY)
 	$(BIN)/cyclonedx-py requirements $< --pyproject pyproject.toml --output-reproducible --of JSON -o $@
 
-# tcc makes slow code, but needs seconds where gcc needs minutes.
 .PHONY: build/unoptimized
 build/unoptimized: $(DEV_READY)
-	CC=tcc LDSHARED="tcc -shared" $(BIN)/python -m tools.build_compiled $@
+	MYPYC_OPT_LEVEL=0 $(BIN)/python -m tools.build_compiled $@
 
 build/windows/.ready: $(DEV_READY)
 	rm -rf build/windows
