@@ -24,6 +24,13 @@ def builds_of(checkout: Path) -> dict[str, Path]:
 BUILDS: Final = builds_of(CHECKOUT)
 
 
+def python_of(code: Path | None) -> str:
+    """Return the Python for a build's folder. Another checkout may have its own, with other dependencies."""
+    checkout = CHECKOUT if code is None else code.resolve()
+    python = (checkout.parents[1] if checkout.match("build/compiled") else checkout) / ".venv/bin/python"
+    return str(python) if python.exists() else sys.executable
+
+
 def checkout_of(name: str) -> Path:
     """Return the folder of this name, or a cached copy of the commit of this name. Raises OSError if it is neither."""
     if Path(name, "kvstore").is_dir():
@@ -42,7 +49,7 @@ def checkout_of(name: str) -> Path:
 def update_compiled(checkout: Path = CHECKOUT) -> None:
     """Compile the checkout as `make build` does, which takes minutes, unless its build/compiled is current.
 
-    The checkout may be a copy from `git archive`, since it is compiled by this Python and needs no repository.
+    The checkout may be a copy from `git archive`, since the build needs no repository.
     """
     copy = builds_of(checkout)["compiled"]
     if copy == ROOT or is_current(copy, checkout):
@@ -50,7 +57,7 @@ def update_compiled(checkout: Path = CHECKOUT) -> None:
     # The build asks git which files are not ignored, and an empty repository can tell that.
     with tempfile.TemporaryDirectory() as repository:
         environment = os.environ | {"GIT_DIR": repository, "GIT_WORK_TREE": "."}
-        for command in (["git", "init", "--quiet"], [sys.executable, "-m", "tools.build_compiled"]):
+        for command in (["git", "init", "--quiet"], [python_of(checkout), "-m", "tools.build_compiled"]):
             subprocess.run(command, cwd=checkout, env=environment, check=True)
 
 

@@ -20,6 +20,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
+from bench.builds import python_of
 from bench.channel import CallFailedError, Channel, dial
 from bench.delays import proxy
 from kvstore.pb import rpc_pb2 as pb
@@ -30,7 +31,6 @@ from tests.support.ports import free_ports
 BIN: Final = Path(sys.executable).parent
 _ETCD: Final = os.environ.get("ETCD") or str(BIN / "etcd")  # the program to compare with
 ETCD: Final = os.path.abspath(shutil.which(_ETCD) or _ETCD)  # members may run in another directory
-COMMANDS: Final = {"etcd": [ETCD], "kvstore": [sys.executable, "-m", "kvstore", "serve"]}
 LOG_LEVEL: Final = {"etcd": "error", "kvstore": "warn"}
 HEARTBEAT_MS, ELECTION_MS = 100, 1000  # both systems' default, given to both
 QUOTA_BYTES: Final = 8 << 30  # large values at full speed would exceed etcd's default of 2 GiB
@@ -105,7 +105,7 @@ class Members:
         `program` replaces the system's usual command, to which the flags are added.
         """
         self.code = code
-        self._program = program or COMMANDS[system]
+        self._program = program or ([ETCD] if system == "etcd" else [python_of(code), "-m", "kvstore", "serve"])
         self.system = system
         self.size = size
         self._admin = admin

@@ -5,13 +5,12 @@ import contextlib
 import json
 import os
 import signal
-import sys
 import tempfile
 from collections.abc import AsyncIterator, Mapping, Sequence
 from pathlib import Path
 from typing import IO, Any, Final
 
-from bench.builds import ROOT
+from bench.builds import ROOT, python_of
 from bench.measure import RefusedError
 
 SECONDS_MAX: Final = 300.0
@@ -59,9 +58,9 @@ class Program:
             os.killpg(self.pid, number)
 
 
-def on_build(code: Path | None, python: str = sys.executable) -> list[str]:
+def on_build(code: Path | None, python: str = "") -> list[str]:
     """Return a command like `python -m`, which imports from the folder `code`."""
-    return [python, "-m", "bench.on_build", str((code or ROOT).resolve())]
+    return [python or python_of(code), "-m", "bench.on_build", str((code or ROOT).resolve())]
 
 
 @contextlib.asynccontextmanager

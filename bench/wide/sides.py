@@ -2,7 +2,6 @@
 
 import asyncio
 import os
-import sys
 from collections.abc import AsyncIterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass
@@ -10,7 +9,7 @@ from pathlib import Path
 from typing import Any, Final, Self
 
 from bench import clusters
-from bench.builds import BUILDS, CHECKOUT, ROOT, builds_of, checkout_of, update_compiled
+from bench.builds import BUILDS, CHECKOUT, ROOT, builds_of, checkout_of, python_of, update_compiled
 from bench.measure import Effort, Scene
 from bench.messages import TXN
 from bench.wide import data
@@ -27,7 +26,6 @@ TXNS_AT_ONCE: Final = 8
 class System:
     name: str
     folder: Path  # of a build's code, or of etcd's programs
-    python: str = sys.executable
 
     @classmethod
     def etcd(cls) -> Self:
@@ -43,8 +41,11 @@ class System:
         checkout = checkout_of(other)
         if build == "compiled":
             update_compiled(checkout)
-        python = checkout / ".venv/bin/python"  # another checkout may have other dependencies
-        return cls(name, builds_of(checkout)[build or "plain"], str(python) if python.exists() else sys.executable)
+        return cls(name, builds_of(checkout)[build or "plain"])
+
+    @property
+    def python(self) -> str:
+        return python_of(self.folder)
 
     @property
     def is_etcd(self) -> bool:
@@ -55,7 +56,7 @@ class System:
         """The arguments of `Members` that select this system."""
         if self.is_etcd:
             return {"system": ETCD, "code": ROOT, "program": [str(self.folder / "etcd")]}
-        return {"system": "kvstore", "code": self.folder, "program": [self.python, "-m", "kvstore", "serve"]}
+        return {"system": "kvstore", "code": self.folder}
 
 
 @dataclass

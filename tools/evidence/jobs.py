@@ -111,6 +111,8 @@ def suite(name: str, minutes: float, module: str, build: str) -> Job:
 TIMED = "TestWatchDelay"  # these tests of etcd measure time
 PREVIOUS_MANUAL = f"CI=true {PYTHON} tools.previous_manual"  # as in CI, a test that lacks a tool fails
 PREVIOUS_COPY = f"build/release-{previous_commit()}"
+# The release gets the libraries of its own lock file, but this Python, which the benchmark's workloads need.
+INSTALL_PREVIOUS = f'sh -c "make {PREVIOUS_COPY} && make -C {PREVIOUS_COPY} install PYTHON=$(command -v python)"'
 README_ROWS = ",".join(row.measure for row in HEADLINES)
 AGAINST = f"python -m bench.against {PREVIOUS_COPY} --build=both --turns=6 --seconds=1 --row={README_ROWS}"
 RANDOM_CASES = f"{PYTHON} tests.compat.conformance.differential --seconds=180 --seed={{seed}} --members={{}}"
@@ -155,7 +157,7 @@ RELEASE_JOBS = [
     alone("clone-run", 0.5, "python -m tools.evidence.clone make run"),
     alone("clone-test", 4, "python -m tools.evidence.clone make test"),
     alone("clone-ci", 13, "python -m tools.evidence.clone .ci/run", "apt-get", "micromamba"),
-    *times(Stage.rounds, alone("against", 8, AGAINST, "go", "gcc", setup=f"make {PREVIOUS_COPY}")),
+    *times(Stage.rounds, alone("against", 8, AGAINST, "go", "gcc", setup=INSTALL_PREVIOUS)),
     *(job for number in range(1, Stage.rounds + 1) for job in bench_round(number)),
     with_etcd("wide", 13, "bench.wide --build=plain,compiled", "gcc"),
 ]
