@@ -5,8 +5,8 @@ only the noise between those turns. A ratio is this checkout's figure divided by
 better.
 
 Each build is compared with the same build of OTHER, which is a checkout or a copy from `git archive`. A compiled build
-is in its checkout's build/compiled, and is built first if it is missing or out of date. If OTHER has a .venv, it runs with
-that Python and its libraries.
+is in its checkout's build/compiled, and is built first if it is missing or out of date. If OTHER has a .venv, it
+runs with that Python and its libraries.
 
 In a job of `make evidence`, each ratio is a figure: {"row": "go-put-1: rate, /s", "build": "compiled", "ratio": 1.02}.
 The row has the measurement's name before the colon, and the build is "plain" or "compiled".
