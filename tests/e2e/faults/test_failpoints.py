@@ -79,11 +79,23 @@ def defragment(cluster: Cluster, _: Workload) -> None:
             rpc_pb2_grpc.MaintenanceStub(member.channel).Defragment(rpc_pb2.DefragmentRequest(), timeout=5)
 
 
+def watch_past(cluster: Cluster, _: Workload) -> None:
+    """The workload's own watches start too seldom for a member to be sure of three in time."""
+    create = rpc_pb2.WatchCreateRequest(key=b"unwritten", start_revision=1)
+    for member in cluster.members:
+        with suppress(grpc.RpcError):
+            requests = iter([rpc_pb2.WatchRequest(create_request=create)])
+            call = rpc_pb2_grpc.WatchStub(member.channel).Watch(requests, timeout=5)
+            next(call)
+            call.cancel()
+
+
 TRIGGERS: dict[str, Callable[[Cluster, Workload], None]] = {
     **dict.fromkeys(FORGETTING, compact),
     "applyBeforeSpill": delete_many,
     "defragBeforeMerge": defragment,
     "defragWhileMerging": defragment,
+    "watchBeforeSync": watch_past,
 }
 
 
