@@ -25,6 +25,7 @@ PROGRAM = Path(__file__).with_name("program.py")
 WINDOWS = """
 import asyncio, ctypes, multiprocessing, os, random, shutil, signal, socket, ssl, subprocess, sys, tempfile, uuid
 import concurrent.futures.thread, grpc, structlog
+asyncio.new_event_loop().close()
 sys.platform = "win32"
 sys.modules.update(fcntl=None, resource=None, pwd=None, termios=None, uvloop=None)
 del os.register_at_fork, os.fork, os.pread, os.pwrite, os.pwritev, os.fdatasync, os.O_DIRECTORY, os.O_CLOEXEC
@@ -34,6 +35,7 @@ MACOS = """
 import fcntl, os, socket, sys, sysconfig, urllib.request
 sysconfig.get_config_vars()
 sys.platform = "darwin"
+os.process_cpu_count = os.cpu_count
 fcntl.F_FULLFSYNC, control = 51, fcntl.fcntl
 fcntl.fcntl = lambda file, command, *rest: os.fsync(file) if command == 51 else control(file, command, *rest)
 del os.fdatasync, os.posix_fadvise, os.posix_fallocate, os.sched_getaffinity, os.pipe2, os.eventfd
