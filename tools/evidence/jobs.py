@@ -159,7 +159,7 @@ RELEASE_JOBS = [
     alone("clone-ci", 13, "python -m tools.evidence.clone .ci/run", "apt-get", "micromamba"),
     *times(Stage.rounds, alone("against", 8, AGAINST, "go", "gcc", setup=INSTALL_PREVIOUS)),
     *(job for number in range(1, Stage.rounds + 1) for job in bench_round(number)),
-    with_etcd("wide", 13, "bench.wide --build=plain,compiled", "gcc"),
+    with_etcd("wide", 10, "bench.wide --build=plain,compiled", "gcc"),
 ]
 
 OTHER_JOBS = [
