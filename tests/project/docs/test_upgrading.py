@@ -44,7 +44,8 @@ case $file in *.whl) rm -f $MACHINE/bin/kv*; tar -xf $file -C $MACHINE/bin ;; es
 END
 cd ~/kvstore
 touch requirements.lock deploy/kvstore.service
-printf 'clean:\n\trm -rf dist\nbuild:\n\tmkdir -p dist; tar -cf dist/`git rev-parse HEAD`.whl Makefile $(wildcard kv*)\n' >Makefile
+printf 'clean:\n\trm -rf dist\n' >Makefile
+printf 'build:\n\tmkdir -p dist; tar -cf dist/`git rev-parse HEAD`.whl Makefile $(wildcard kv*)\n' >>Makefile
 printf '#!/bin/sh\nPYTHONPATH=$MACHINE/previous exec python -m kvstore "$@"\n' >kvstore
 printf '#!/bin/sh\nPYTHONPATH=$MACHINE/previous exec python -c "from kvstore.kvctl.main import main; main()" "$@"\n' \
     >kvctl

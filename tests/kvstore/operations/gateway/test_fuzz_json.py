@@ -18,6 +18,7 @@ from kvstore.rpc.server.gate import Gate
 from kvstore.rpc.server.local import LocalMethods
 from kvstore.rpc.server.rules import Rules
 from tests.support.seed import tries_all
+from tests.support.waiting import until
 
 LIMIT = 4000
 EXAMPLES = 300 if tries_all() else 100
@@ -115,7 +116,6 @@ def test_any_body_gets_a_well_formed_response_and_leaks_nothing(path: str, parts
                 code = error["grpc_code"] if isinstance(error, dict) else answer["code"]
                 assert code in (2, 3, 8), answer
         assert methods.open == 0
-        await asyncio.sleep(0)  # a cancelled task ends in the next turn of the loop
-        assert asyncio.all_tasks() == {asyncio.current_task()}, "no task is left"
+        await until(lambda: asyncio.all_tasks() == {asyncio.current_task()}, "no task is left")
 
     asyncio.run(run())

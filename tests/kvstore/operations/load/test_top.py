@@ -37,6 +37,8 @@ async def top(client: Client) -> list[MemberLoad]:
 @pytest.fixture
 async def live(tmp_path: Path) -> AsyncIterator[Live]:
     async with Live(tmp_path, 3) as live:
+        pairs = [(one.server.peers, other.id) for one in live.running for other in live.running]
+        await until(lambda: all(peers.is_connected(other) for peers, other in pairs), "all are connected")
         yield live
 
 
