@@ -105,7 +105,8 @@ class Machine:
 
     def _localized(self, text: str) -> str:
         text = re.sub(r"\Aname=m\d address=\S+", f"name={self.root.name} address=10.0.0.{self._number}", text)
-        text = re.sub(r"rm -rf /opt/kvstore/bin .*\n.* -m venv /opt/kvstore\n", "", text)  # `pip` is a stand-in here
+        # `pip` is a stand-in here, which needs no wheels and no environment.
+        text = re.sub(r".*pip download .*\n|rm -rf /opt/kvstore/bin .*\n.* -m venv /opt/kvstore\n", "", text)
         text = text.replace("/opt/kvstore/bin/", "").replace(" -g kvstore", "").replace("sleep 1;", "sleep 0.2;")
         text = text.replace("/opt/kvstore/src", f"{self.root}/src")
         if self._network is None:
