@@ -38,7 +38,7 @@ class SyncPastKeys(Blocking[PastKeys]):
 
     @property
     def kvs(self) -> SyncPast[KeyValue]:
-        return SyncPast(self._target.kvs)
+        return SyncPast(self._fork_safe_target.kvs)
 
     def __iter__(self) -> Iterator[KeyValue]:
         return iter(self.kvs)
@@ -65,7 +65,7 @@ class SyncDifferences(Blocking[Differences]):
 
     @property
     def items(self) -> SyncPast[Difference]:
-        return SyncPast(self._target.items)
+        return SyncPast(self._fork_safe_target.items)
 
     def __iter__(self) -> Iterator[Difference]:
         return iter(self.items)

@@ -133,6 +133,9 @@ def test_blocking_client_supports_sessions_and_elections(client: SyncClient) -> 
 
 
 def test_forked_child_can_use_the_client_without_disturbing_the_parent(client: SyncClient) -> None:
+    revision = client.put("before").header.revision
+    past = client.state_at("before", revision=revision)
+    differences = client.diff("before", from_revision=revision - 1)
     with client.lock("lock") as lock, client.watch("from/", prefix=True) as watch:
         child = os.fork()
         if child == 0:
@@ -140,8 +143,9 @@ def test_forked_child_can_use_the_client_without_disturbing_the_parent(client: S
             try:
                 assert not client.auth.status().enabled
                 client.put("from/child", str(os.getpid()))
-                with pytest.raises(RuntimeError, match="forked"):
-                    watch.next()
+                for inherited in watch, past, differences:
+                    with pytest.raises(RuntimeError, match="forked"):
+                        next(iter(inherited))
                 lock.__exit__(None, None, None)  # as if the child left the `with` block
                 code = 0
             finally:
@@ -151,6 +155,7 @@ def test_forked_child_can_use_the_client_without_disturbing_the_parent(client: S
         client.put("from/parent")
         assert watch.next(timeout=10).events[0].kv.key == b"from/parent"
         assert client.get(lock.key).count == 1
+    assert [kv.key for kv in past] == [difference.key for difference in differences] == [b"before"]
 
 
 def test_ctrl_c_cancels_waiting_for_a_lock_and_leaves_the_queue(client: SyncClient, endpoint: str) -> None:
