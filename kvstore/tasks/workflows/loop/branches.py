@@ -10,6 +10,7 @@ import zlib
 from collections.abc import Callable, Container, Coroutine, Iterable, Iterator
 from contextvars import Context, copy_context
 from itertools import count
+from operator import attrgetter
 from types import FrameType
 from typing import Any, Final, cast, final
 
@@ -23,11 +24,8 @@ _SERIAL_BITS: Final = 12
 _NEW_WAIT_FOR_NAME: Final = "_wait_in_place"  # so that a run can go back to a worker of 0.7 on Python 3.11
 _WAIT_FOR_NAMES: Final = ("wait_for", _NEW_WAIT_FOR_NAME)
 
+_AWAITING_TASKS: Final = attrgetter("_asyncio_awaited_by")  # a future's edges in asyncio's call graph
 _LIBRARIES: Final = ("asyncio", "threading", "contextlib", "kvstore.tasks", "kvstore.contrib")
-
-
-def is_untracked(future: object) -> bool:
-    return type(future) is asyncio.Future  # the futures that the run's loop creates are subclasses
 
 
 @final
@@ -137,13 +135,6 @@ class Branch(asyncio.Task[Any]):
     def note_error(self, error: Exception) -> None:
         self.branches.on_error(self, error)
 
-    def note_blocked(self, awaited: Any) -> None:
-        branches = self.branches
-        if is_untracked(awaited):
-            branches.awaiting_untracked.add(self)
-        elif branches.awaiting_untracked:  # only saves the call of `__hash__` in the usual case of an empty set
-            branches.awaiting_untracked.discard(self)
-
     # The lines of the user's code that error messages name
 
     def calling_line(self) -> str:
@@ -164,15 +155,13 @@ class Branches:
         self.root: Branch | None = None  # runs the workflow's function
         self.live: dict[Branch, None] = {}  # an ordered set
         self.live_ids: set[int] = set()
-        # The branches that await a future which the run's loop has not created. Only something that the run does not
-        # know of, such as a thread, can complete that future.
-        self.awaiting_untracked: set[Branch] = set()
         self.outer_error: BaseException | None = None  # the exception that the host is handling while it runs the loop
         self.late_errors: list[BaseException] = []  # the exceptions of branches that outlived the root
         # The hashes of the branches. They differ between runs, because asyncio keeps all tasks in one set.
         self.serials = count(zlib.crc32(run_id.encode()) << _SERIAL_BITS)
         self.attempt_context = copy_context()  # the context variables that the worker has set for this attempt
         self.on_error: Callable[[Branch, Exception], None] = lambda *_: None  # called when a branch raises
+        self._bare_futures: set[asyncio.Future[Any]] = set()  # the pending ones that a branch has waited for
         self._recorded_ids = recorded_ids  # the branches that have entries in the journal
         self._wait_for_name = ""  # the name of `asyncio.wait_for` in the journal, once it is known
 
@@ -196,7 +185,6 @@ class Branches:
         """Forget a branch that has ended, and collect its error if it has outlived the function."""
         del self.live[branch]
         self.live_ids.discard(branch.id)
-        self.awaiting_untracked.discard(branch)
         branch.release()
         if branch.cancelled():
             return
@@ -212,6 +200,18 @@ class Branches:
         if self.root is None or self.root is branch:
             return False
         return self.root.done()
+
+    def note_awaited(self, future: Any) -> None:
+        """Note that a branch waits for a future, directly or through a function such as `asyncio.gather`."""
+        is_bare = type(future) is asyncio.Future  # the futures that the run's loop creates are subclasses
+        if is_bare and not future.done() and future not in self._bare_futures:
+            self._bare_futures.add(future)
+            future.add_done_callback(self._bare_futures.discard)
+
+    @property
+    def awaits_bare_future(self) -> bool:
+        """Whether a branch waits for a future that something unknown to the run, such as a thread, may complete."""
+        return any(map(_AWAITING_TASKS, self._bare_futures))
 
     def identity(self, parent: Branch, coroutine: Any) -> list[object]:
         """Return the coroutine's name, and those of its arguments that are text or integers."""
@@ -284,7 +284,7 @@ class CoroutineProxy(Coroutine[Any, Any, Any]):
         except Exception as error:
             branch.note_error(error)
             raise
-        branch.note_blocked(awaited)
+        branch.branches.note_awaited(awaited)
         return awaited
 
 

@@ -21,7 +21,7 @@ from kvstore.client.calls.context import before_write
 from kvstore.client.logs import Logger
 from kvstore.tasks.attempt.outcome import leaves
 from kvstore.tasks.workflows.errors import ContinueAsNew
-from kvstore.tasks.workflows.loop.branches import Branch, Branches, is_untracked
+from kvstore.tasks.workflows.loop.branches import Branch, Branches
 from kvstore.tasks.workflows.loop.context import branch_context
 from kvstore.tasks.workflows.loop.io_guard import IoGuard, RefusedWrite, refuse_io_methods
 from kvstore.tasks.workflows.loop.ordering import OrderedLoop
@@ -30,7 +30,6 @@ log = Logger(__name__)
 
 TURNS_MAX: Final = 1000  # after this many iterations, `run_ready` returns so that the host can run
 _END_SLEEP: Final = vars(asyncio.futures)["_set_result_unless_cancelled"]  # the callback of `asyncio.sleep`
-_WAIT: Final = vars(asyncio.tasks)["_wait"].__code__  # the part of `asyncio.wait` that waits for the futures `fs`
 _CONTROL_FLOW: Final = (asyncio.CancelledError, ContinueAsNew)
 
 
@@ -210,9 +209,6 @@ class RunLoop(OrderedLoop):
     def create_future(self) -> asyncio.Future[Any]:
         future = _Future(loop=self)
         future.serial = next(self._serials)
-        caller = sys._getframe(1)
-        if caller.f_code is _WAIT and any(map(is_untracked, caller.f_locals["fs"])):
-            return asyncio.Future(loop=self)  # whoever waits for an untracked future in this way is untracked too
         return future
 
     def create_task(self, coro: Any, *, name: str | None = None, context: Context | None = None, **_: object) -> Branch:

@@ -1,9 +1,10 @@
 """Patches asyncio where it would make two replays of a workflow differ, and a custom event loop cannot prevent that.
 
-Importing this module installs two patches, which have no effect on other event loops:
+Importing this module installs three patches, which have no effect on other event loops:
 
 1. `as_completed` starts its coroutines in the given order, and not in the order of their addresses.
 2. A lock or a queue is not bound to a workflow's loop, since it would then fail in other runs and in steps.
+3. `wait`, `gather`, `shield` and `as_completed` tell a branch's run which futures they wait for.
 
 The patches use `vars` and `setattr`, because the type checker rejects plain assignments to these names.
 """
@@ -12,6 +13,8 @@ import asyncio
 import asyncio.mixins
 from collections.abc import Iterable
 from typing import Any
+
+from kvstore.tasks.workflows.loop.branches import Branch
 
 
 class OrderedLoop(asyncio.AbstractEventLoop):
@@ -39,5 +42,17 @@ def _keep_locks_unbound() -> None:
     setattr(asyncio.mixins._LoopBoundMixin, "_get_loop", get_loop)  # noqa: B010
 
 
+def _report_awaited_futures() -> None:
+    add_to_call_graph = asyncio.future_add_to_awaited_by
+
+    def report(future: asyncio.Future[Any], waiter: asyncio.Future[Any], /) -> None:
+        add_to_call_graph(future, waiter)
+        if type(waiter) is Branch:
+            waiter.branches.note_awaited(future)
+
+    vars(asyncio.futures)["future_add_to_awaited_by"] = report
+
+
 _keep_order_in_as_completed()
 _keep_locks_unbound()
+_report_awaited_futures()

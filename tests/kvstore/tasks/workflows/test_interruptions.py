@@ -79,12 +79,30 @@ async def test_suspension_runs_no_compensation_and_is_no_error_for_hooks(app, is
     assert [await counted(app, "compensated"), await counted(app, "cleaned"), errors] == [0, 1, []]
 
 
-@pytest.mark.parametrize("threads", [asyncio.to_thread, anyio.to_thread.run_sync])
-async def test_run_is_not_suspended_while_a_branch_waits_for_a_thread(app, threads):
+def future_of_thread():
+    future = asyncio.Future()
+    threading.Timer(0.05, future.get_loop().call_soon_threadsafe, [future.set_result, None]).start()
+    return future
+
+
+WAITS_FOR_THREAD = {
+    "to_thread": lambda: asyncio.to_thread(time.sleep, 0.05),
+    "anyio": lambda: anyio.to_thread.run_sync(time.sleep, 0.05),
+    "await": future_of_thread,
+    "wait": lambda: asyncio.wait([future_of_thread()]),
+    "gather": lambda: asyncio.gather(future_of_thread()),
+    "shield": lambda: asyncio.shield(future_of_thread()),
+    "as_completed": lambda: next(asyncio.as_completed([future_of_thread()])),
+    "nested": lambda: asyncio.shield(asyncio.gather(future_of_thread(), future_of_thread())),
+}
+
+
+@pytest.mark.parametrize("way", WAITS_FOR_THREAD)
+async def test_run_is_not_suspended_while_a_branch_waits_for_a_thread(app, way):
     @app.workflow
     async def ask():
         async def request():
-            await threads(time.sleep, 0.05)
+            await WAITS_FOR_THREAD[way]()
             await wf.step(count, "requested")
 
         async with asyncio.TaskGroup() as group:
@@ -94,6 +112,23 @@ async def test_run_is_not_suspended_while_a_branch_waits_for_a_thread(app, threa
     async with working(app):
         await suspended(await app.submit(ask), "answer")
     assert await counted(app, "requested") == 1
+
+
+async def test_bare_futures_that_are_done_or_abandoned_do_not_keep_the_worker(app):
+    @app.workflow
+    async def ask():
+        done = future_of_thread()
+        abandoned = asyncio.Future()
+        await asyncio.wait([done, abandoned], return_when=asyncio.FIRST_COMPLETED)
+        answer = asyncio.create_task(wf.wait_for("answer"))
+        await asyncio.wait([done, answer])
+        return answer.result()
+
+    async with working(app):
+        handle = await app.submit(ask)
+        await suspended(handle, "answer")
+        await handle.signal("answer", 3)
+        assert await handle.result(SECONDS) == 3
 
 
 async def test_branches_that_wait_for_each_other_are_suspended(app):
