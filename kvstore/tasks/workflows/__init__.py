@@ -10,8 +10,8 @@ A run is a task. Whenever it resumes, its function starts from the top, and each
 returns its recorded outcome. So the function must do all I/O in steps. An ordinary function uses
 `kvstore.tasks.workflows.sync` instead of this module.
 
-Importing the engine changes two things in asyncio, for the event loops of runs only: `as_completed` starts its
-coroutines in their order, and a lock or a queue is not bound to a run's loop.
+Importing the engine changes three things in asyncio, for the event loops of runs only: `as_completed` starts its
+coroutines in their order, a lock or a queue is not bound to a run's loop, and a run learns which futures it waits for.
 """
 
 from kvstore.tasks.workflows.children import Child, child

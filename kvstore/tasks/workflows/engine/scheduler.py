@@ -142,7 +142,7 @@ class Scheduler:
     @property
     def _may_wake_without_entry(self) -> bool:
         """Whether a branch may go on without an entry, because it spins or awaits a foreign thread."""
-        return self.run.loop.is_busy or self.run.loop.branches.awaits_bare_future
+        return self.run.loop.is_busy or bool(self.run.loop.branches.bare_futures)
 
     async def _deliver_next(self) -> bool:
         """Compare the replay with the journal, and deliver the next entry. Returns False if there is none."""

@@ -10,7 +10,6 @@ import zlib
 from collections.abc import Callable, Container, Coroutine, Iterable, Iterator
 from contextvars import Context, copy_context
 from itertools import count
-from operator import attrgetter
 from types import FrameType
 from typing import Any, Final, cast, final
 
@@ -24,7 +23,6 @@ _SERIAL_BITS: Final = 12
 _NEW_WAIT_FOR_NAME: Final = "_wait_in_place"  # so that a run can go back to a worker of 0.7 on Python 3.11
 _WAIT_FOR_NAMES: Final = ("wait_for", _NEW_WAIT_FOR_NAME)
 
-_AWAITING_TASKS: Final = attrgetter("_asyncio_awaited_by")  # a future's edges in asyncio's call graph
 _LIBRARIES: Final = ("asyncio", "threading", "contextlib", "kvstore.tasks", "kvstore.contrib")
 
 
@@ -155,13 +153,15 @@ class Branches:
         self.root: Branch | None = None  # runs the workflow's function
         self.live: dict[Branch, None] = {}  # an ordered set
         self.live_ids: set[int] = set()
+        # The pending futures that a branch has waited for, and that the run's loop has not created. Something that the
+        # run does not know of, such as a thread, may complete them.
+        self.bare_futures: set[asyncio.Future[Any]] = set()
         self.outer_error: BaseException | None = None  # the exception that the host is handling while it runs the loop
         self.late_errors: list[BaseException] = []  # the exceptions of branches that outlived the root
         # The hashes of the branches. They differ between runs, because asyncio keeps all tasks in one set.
         self.serials = count(zlib.crc32(run_id.encode()) << _SERIAL_BITS)
         self.attempt_context = copy_context()  # the context variables that the worker has set for this attempt
         self.on_error: Callable[[Branch, Exception], None] = lambda *_: None  # called when a branch raises
-        self._bare_futures: set[asyncio.Future[Any]] = set()  # the pending ones that a branch has waited for
         self._recorded_ids = recorded_ids  # the branches that have entries in the journal
         self._wait_for_name = ""  # the name of `asyncio.wait_for` in the journal, once it is known
 
@@ -204,14 +204,9 @@ class Branches:
     def note_awaited(self, future: Any) -> None:
         """Note that a branch waits for a future, directly or through a function such as `asyncio.gather`."""
         is_bare = type(future) is asyncio.Future  # the futures that the run's loop creates are subclasses
-        if is_bare and not future.done() and future not in self._bare_futures:
-            self._bare_futures.add(future)
-            future.add_done_callback(self._bare_futures.discard)
-
-    @property
-    def awaits_bare_future(self) -> bool:
-        """Whether a branch waits for a future that something unknown to the run, such as a thread, may complete."""
-        return any(map(_AWAITING_TASKS, self._bare_futures))
+        if is_bare and not future.done() and future not in self.bare_futures:
+            self.bare_futures.add(future)
+            future.add_done_callback(self.bare_futures.discard)
 
     def identity(self, parent: Branch, coroutine: Any) -> list[object]:
         """Return the coroutine's name, and those of its arguments that are text or integers."""

@@ -85,6 +85,13 @@ def future_of_thread():
     return future
 
 
+async def gather_after_another_wait():
+    future = future_of_thread()
+    gathering = asyncio.gather(future)
+    await asyncio.wait([future], timeout=0)
+    await gathering
+
+
 WAITS_FOR_THREAD = {
     "to_thread": lambda: asyncio.to_thread(time.sleep, 0.05),
     "anyio": lambda: anyio.to_thread.run_sync(time.sleep, 0.05),
@@ -94,6 +101,7 @@ WAITS_FOR_THREAD = {
     "shield": lambda: asyncio.shield(future_of_thread()),
     "as_completed": lambda: next(asyncio.as_completed([future_of_thread()])),
     "nested": lambda: asyncio.shield(asyncio.gather(future_of_thread(), future_of_thread())),
+    "twice": gather_after_another_wait,
 }
 
 
@@ -114,12 +122,13 @@ async def test_run_is_not_suspended_while_a_branch_waits_for_a_thread(app, way):
     assert await counted(app, "requested") == 1
 
 
-async def test_bare_futures_that_are_done_or_abandoned_do_not_keep_the_worker(app):
+async def test_bare_futures_that_are_done_or_cancelled_do_not_keep_the_worker(app):
     @app.workflow
     async def ask():
         done = future_of_thread()
         abandoned = asyncio.Future()
         await asyncio.wait([done, abandoned], return_when=asyncio.FIRST_COMPLETED)
+        abandoned.cancel()
         answer = asyncio.create_task(wf.wait_for("answer"))
         await asyncio.wait([done, answer])
         return answer.result()
