@@ -46,7 +46,8 @@ class InlineRun:
     - A dead-lettered run cannot be resumed, and `journal` keeps the entries from before `continue_as_new`.
 
     - Time passes only while no step is running, so a step always wins a race against a timer or a signal. Time stops
-    when the run finishes, so a task that is due later does not run.
+    when the run finishes, so a task that is due later does not run. It also stands still while the run would keep its
+    worker, by polling or by a bare `asyncio.Future()`, so no timer or signal can end such a wait.
     """
 
     def __init__(self, keys: Mapping[Any, Bytes] | None = None, *, crash: bool = False) -> None:
