@@ -98,7 +98,7 @@ class World(Environment):
         self.operations = 0
         self._seconds = seconds
         self._keys: list[str] = []
-        self._waiting: set[Process] = set()  # those that wait for their peers before they restore
+        self._waiting: dict[Process, MemberView] = {}  # those that wait for their peers before they bootstrap or restore
         self._steps_left: dict[Member, int] = {}  # steps until the member's backup job is made to fail
 
     def members(self) -> list[Member]:
@@ -379,10 +379,10 @@ class World(Environment):
         return next(member for member in self.members() if member.process is self.loop.current)
 
     @asynccontextmanager
-    async def _serve_identity(self, *_: object, ticket: str) -> AsyncIterator[None]:
-        self._waiting.add(self.loop.current)
+    async def _serve_identity(self, *_: object, ticket: str = "", sees_no_backups: bool = False) -> AsyncIterator[None]:
+        self._waiting[self.loop.current] = MemberView(ticket="waiting", sees_no_backups=sees_no_backups)
         yield
-        self._waiting.remove(self.loop.current)
+        del self._waiting[self.loop.current]
 
     async def _look(self, urls: tuple[str, ...], _: object) -> dict[str, MemberView]:
         seen = {}
@@ -391,7 +391,7 @@ class World(Environment):
                 if peer.server is not None and peer.server.node._raw is not None:
                     seen[peer.url] = MemberView.FromString(await peer.server.leader_calls.answer(MEMBERS, b""))
                 elif peer.process in self._waiting:
-                    seen[peer.url] = MemberView(ticket="waiting")
+                    seen[peer.url] = self._waiting[peer.process]
         return seen
 
     async def _ask_members(self, url: str, *_: object) -> bytes:

@@ -7,6 +7,7 @@ survive kills, be part of snapshots, and be the same on all members. The log det
 from collections import defaultdict
 from typing import Any, Final
 
+from kvstore.common import levels
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.auth_pb2 import Permission
 from kvstore.store.state.command import decode_batch
@@ -76,6 +77,8 @@ class Users:
         self.users: dict[str, set[str]] = {}
         self.roles: dict[str, dict[bytes, int]] = {}
         self.ever: set[str] = set()
+        self._level = 0
+        self._refused: set[str] = set()  # the members have a cluster key, so a deleted user's name cannot return
         seen: dict[int, tuple[int, int]] = defaultdict(lambda: (0, 0))
         for index in sorted(log):
             if log[index].kind == EntryKind.COMMAND:
@@ -83,6 +86,7 @@ class Users:
                     identity = (request.boot, request.sequence)
                     if identity > seen[request.member]:
                         seen[request.member] = identity
+                        self._level = max(self._level, request.feature_level.level)
                         if b"admins-" in request.SerializeToString():  # other workloads have users too
                             self._add(request)
 
@@ -90,10 +94,12 @@ class Users:
         op = request.WhichOneof("op")
         change = getattr(request, op)
         if op == "auth_user_add":
-            self.users.setdefault(change.name, set())
-            self.ever.add(change.name)
+            if change.name not in self._refused:
+                self.users.setdefault(change.name, set())
+                self.ever.add(change.name)
         elif op == "auth_user_delete":
-            self.users.pop(change.name, None)
+            if self.users.pop(change.name, None) is not None and self._level >= levels.DELETED_USERS:
+                self._refused.add(change.name)
         elif op == "auth_user_grant_role":
             if change.user in self.users and change.role in self.roles:
                 self.users[change.user].add(change.role)
