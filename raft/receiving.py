@@ -131,8 +131,9 @@ class SnapshotInstaller(SnapshotReceiver):
             received = ReceivedSnapshot(arrival.header.meta, writer)
             self.whole = PendingSnapshot(self._message(arrival.header), received, done)
         self._wake()
-        # The snapshot is installed even if the caller is cancelled.
-        await asyncio.shield(done)
+        # The snapshot is installed even if the caller is cancelled. `shield` would then log a refusal as an error.
+        await asyncio.wait([done])
+        done.result()
 
     async def _discard_unclaimed(self, writer: SnapshotWriter) -> None:
         """Discard a fully received snapshot whose transfer was aborted. It would waste space and block the next one."""

@@ -44,4 +44,5 @@ async def look_up(host: str, port: int) -> Sequence[Any]:
         lookup = loop.create_task(loop.getaddrinfo(host, port, type=socket.SOCK_STREAM))
         lookup.add_done_callback(finished)
         _lookups[key] = lookup
-    return await asyncio.shield(lookup)
+    await asyncio.wait([lookup])  # `shield` would log a failure that comes after this attempt's timeout
+    return lookup.result()

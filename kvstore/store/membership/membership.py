@@ -130,7 +130,8 @@ class Membership:
         """Propose the new URLs as an ordinary request, since Raft's configuration has no URLs."""
         update = rpc_pb2.MemberUpdateRequest(ID=member.ID, peerURLs=member.peerURLs)
         task = self._reconfigurer.detach(self._replica.propose_one(Op.MEMBER_UPDATE, update.SerializeToString()))
-        await asyncio.shield(task)
+        await asyncio.wait([task])  # `shield` would log a late failure a second time
+        task.result()
 
     async def _add(self, change: MemberChange) -> None:
         member = change.member

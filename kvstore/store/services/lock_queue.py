@@ -168,10 +168,11 @@ class Queue:
         )
         writing = asyncio.ensure_future(self._inner.txn(request))
         try:
-            return await asyncio.shield(writing)
+            await asyncio.wait([writing])  # `shield` would log a failure that the withdrawal handles
         except asyncio.CancelledError:
             self._waiters.tidy(self._withdraw_once_written(writing))
             raise
+        return writing.result()
 
     async def _withdraw_once_written(self, writing: asyncio.Future[TxnResponse]) -> None:
         response = await writing

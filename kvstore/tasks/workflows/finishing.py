@@ -19,9 +19,10 @@ async def finish[R](coroutine: Coroutine[Any, Any, R]) -> R:
     """
     task = asyncio.create_task(coroutine)
     try:
-        return await asyncio.shield(task)
+        await asyncio.wait([task])  # `shield` would log a failure after a cancellation as unhandled
     finally:
         while not task.done():
             with suppress(asyncio.CancelledError):
                 await asyncio.wait([task])
-        task.result()
+        result = task.result()
+    return result

@@ -38,3 +38,23 @@ def test_slow_lookup_outlives_its_attempt_and_a_fast_one_is_not_kept(seconds: fl
         assert loop.run_until_complete(main()) == results
     finally:
         loop.bury()
+
+
+def test_lookup_that_fails_after_its_attempt_logs_no_error() -> None:
+    async def getaddrinfo(*_: Any, **__: Any) -> None:
+        await asyncio.sleep(5)
+        raise OSError("no name server")
+
+    async def main() -> None:
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(look_up("store.test", 1), 1)
+        with pytest.raises(OSError, match="no name server"):
+            await look_up("store.test", 1)
+
+    loop = SimLoop()
+    loop.getaddrinfo = getaddrinfo
+    try:
+        loop.run_until_complete(main())
+        assert loop.errors == []
+    finally:
+        loop.bury()

@@ -309,7 +309,7 @@ async def test_cancellation_does_nothing_once_the_function_has_ended(history):
 
 @pytest.mark.parametrize("outcome", ["cancelled", "NonRetryable"])
 @in_virtual_time
-async def test_finish_outlasts_cancellations_and_reports_its_failure(history, outcome):
+async def test_finish_outlasts_cancellations_and_reports_its_failure(history, outcome, caplog):
     async def undo():
         await wf.sleep(5)
         await wf.step(history.do, "refund")
@@ -323,3 +323,4 @@ async def test_finish_outlasts_cancellations_and_reports_its_failure(history, ou
     history.cancel_at = 3
     assert outcome in await history.finish(main)
     assert history.done == ["refund"]
+    assert "unhandled" not in caplog.text
