@@ -98,7 +98,7 @@ class World(Environment):
         self.operations = 0
         self._seconds = seconds
         self._keys: list[str] = []
-        self._waiting: dict[Process, MemberView] = {}  # those that wait for their peers before they bootstrap or restore
+        self._waiting: dict[Process, MemberView] = {}  # those that wait for their peers before they start
         self._steps_left: dict[Member, int] = {}  # steps until the member's backup job is made to fail
 
     def members(self) -> list[Member]:
