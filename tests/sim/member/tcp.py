@@ -171,7 +171,8 @@ class End(asyncio.Transport):
     def _send(self, data: bytes | None, duration: int = 0) -> None:
         """Send bytes, or None for the end of the connection."""
         tcp = self._tcp
-        self.hold_up(max(tcp.loop.now, self.process.busy_until) + tcp.delay())
+        busy_until = self.process.busy_until if self.process.alive else 0  # a kill also ends a hanging fsync
+        self.hold_up(max(tcp.loop.now, busy_until) + tcp.delay())
         self.hold_up(max(tcp.mute_until.get(self.process, 0), tcp.deaf_until.get(self.peer.process, 0)))
         self._last_arrival += duration
         arrival = -(-self._last_arrival // tcp.grain) * tcp.grain
