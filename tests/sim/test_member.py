@@ -107,7 +107,7 @@ def test_workloads_send_every_writing_rpc() -> None:
 
     with patch.object(Connector, "_start_call", start_and_note):
         for seed in range(1, 16):
-            for name in ("writes", "locks", "subscriptions", "membership"):
+            for name in ("writes", "locks", "subscriptions", "membership", "unread"):
                 assert not unsent or run(Plan.of(seed, workloads=[name])).ok
     assert not unsent
 

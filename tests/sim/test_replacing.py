@@ -335,8 +335,8 @@ def test_client_of_a_learner_uses_the_voters_while_it_is_down() -> None:
         async with Client(voter.address) as client:
             await add_users(client)
         async with Client(learner.address, **LOGIN) as client:
-            header = (await client.put("load/key")).header
-            await until(lambda: client._membership._public_id == header.cluster_id, seconds=20)
+            await client.put("load/key")
+            await until(lambda: client._membership._voters, seconds=20)
             await stop(world, learner)
             assert (await client.get("load/key")).header.member_id == voter.id
             await restart(world, learner)

@@ -107,7 +107,8 @@ def mutated(mutant: Mutant, built: Path | None = None, *, has_all_levels: bool =
             yield root
             return
         shutil.copytree(ROOT / "tests/sim/raft", root / "tests/sim/raft", ignore=ignore)
-        for file in ("tests/__init__.py", "tests/sim/__init__.py"):
+        (root / "tests/raft").mkdir()
+        for file in ("tests/__init__.py", "tests/sim/__init__.py", "tests/raft/__init__.py", "tests/raft/describe.py"):
             shutil.copy(ROOT / file, root / file)
         mutant.apply(root)
         yield root

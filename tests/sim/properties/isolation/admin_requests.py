@@ -29,7 +29,7 @@ FOR_ROOT: Final = (
     *_methods("Cluster", "MemberAdd MemberRemove MemberUpdate MemberPromote"),
     *_methods("History", "Erase Erasures"),
     *_methods("Maintenance", "Defragment Hash HashKV Snapshot MoveLeader Downgrade"),
-    *_methods("Peers", "SetVoters Invite Check Repair CorrectTime RaiseFeatureLevel SetAccess Backup"),
+    *_methods("Peers", "SetVoters Invite Check Repair CorrectTime RaiseFeatureLevel SetAccess Backup Top"),
     *_methods("Quotas", "Set Remove"),
 )
 
