@@ -212,6 +212,12 @@ KNOWN: Final = {
         "Responds, like etcd 3.5.1",
         references=NEW,
     ),
+    "ended progress": Known(
+        "A progress request after a compaction has cancelled a watch of the stream",
+        "Does not respond until the client cancels that watch",
+        "Responds, like etcd 3.5.1",
+        references=NEW,
+    ),
     "empty progress": Known(
         "A progress request on a stream without watches",
         "Does not respond",

@@ -126,6 +126,8 @@ class Stream:
         last_start = max(starts, default=0)
         if not self._live and play.reference in KNOWN["empty progress"].references:
             play.coverage.excused["empty progress"] += 1
+        elif self._ended and play.reference in KNOWN["ended progress"].references:
+            play.coverage.excused["ended progress"] += 1
         elif last_start > play.revision + 1:
             play.coverage.excused["future progress"] += 1
         elif last_start == play.revision + 1 and play.reference in KNOWN["next progress"].references:
