@@ -97,7 +97,7 @@ class Api:
         except (OSError, http.client.HTTPException) as error:
             self._own.connection.close()
             # Retry if the server has closed the idle connection.
-            if idle and isinstance(error, http.client.RemoteDisconnected | ssl.SSLEOFError):
+            if idle and isinstance(error, http.client.RemoteDisconnected | ssl.SSLEOFError | BrokenPipeError):
                 return self(method, path, body)
             return 0, repr(error)
 
