@@ -143,6 +143,8 @@ def test_forked_child_can_use_the_client_without_disturbing_the_parent(client: S
             try:
                 assert not client.auth.status().enabled
                 client.put("from/child", str(os.getpid()))
+                with pytest.raises(RuntimeError, match="forked"):
+                    watch.next()
                 for inherited in watch, past, differences:
                     with pytest.raises(RuntimeError, match="forked"):
                         next(iter(inherited))
