@@ -19,10 +19,28 @@ async def finish[R](coroutine: Coroutine[Any, Any, R]) -> R:
     """
     task = asyncio.create_task(coroutine)
     try:
-        await asyncio.wait([task])  # `shield` would log a failure after a cancellation as unhandled
+        return await _shield(task)
     finally:
         while not task.done():
             with suppress(asyncio.CancelledError):
                 await asyncio.wait([task])
-        result = task.result()
-    return result
+        task.result()
+
+
+def _shield[R](task: asyncio.Task[R]) -> asyncio.Future[R]:
+    """Like `asyncio.shield`, but does not log a failure that comes after a cancellation.
+
+    `asyncio.wait` would change the order of events after a failure, and journals depend on that order.
+    """
+    outcome: asyncio.Future[R] = task.get_loop().create_future()
+
+    def copy(_: object) -> None:
+        if task.cancelled() or outcome.cancelled():
+            outcome.cancel()
+        elif (error := task.exception()) is not None:
+            outcome.set_exception(error)
+        else:
+            outcome.set_result(task.result())
+
+    task.add_done_callback(copy)
+    return outcome

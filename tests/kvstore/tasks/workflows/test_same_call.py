@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+from contextlib import suppress
 from dataclasses import make_dataclass
 from ipaddress import IPv4Address
 from pathlib import Path
@@ -153,6 +154,43 @@ async def test_released_journal_replays_on_each_python(history, monkeypatch, nam
     name_wait_for(monkeypatch, name)
     history.entries = released_entries()
     assert (await history.finish(released_journal.workflow(history, wf.finish)), history.done) == ("finished", [])
+
+
+@pytest.mark.parametrize("error", [NonRetryable, asyncio.CancelledError, None])
+@pytest.mark.parametrize("turns", range(5))
+@in_virtual_time
+async def test_finish_keeps_the_order_of_events_that_released_journals_have(history, turns, error):
+    """Up to 0.7, `finish` used `shield`. The branch that waits first gets the signal, so each turn counts."""
+
+    def version(is_new):
+        async def undo(ended):
+            await wf.step(history.do, "undo")
+            ended.set()
+            if error:
+                raise error
+
+        async def finishing(ended):
+            with suppress(NonRetryable, asyncio.CancelledError):
+                await (wf.finish if is_new else asyncio.shield)(undo(ended))
+            await wf.step(history.do, f"finishing has {await wf.wait_for('number')}")
+
+        async def sibling(ended):
+            await ended.wait()
+            for _ in range(turns):
+                await asyncio.sleep(0)
+            await wf.step(history.do, f"sibling has {await wf.wait_for('number')}")
+
+        async def main():
+            ended = asyncio.Event()
+            await asyncio.gather(finishing(ended), sibling(ended))
+            await wf.wait_for("go")
+            return "finished"
+
+        return main
+
+    for number in (b"1", b"2"):
+        history.append(Kind(kind=Kind.SIGNAL, name="number", data=number))
+    assert (await history.upgrade(version), len(history.done)) == ("finished", 3)
 
 
 def test_new_journal_has_all_that_a_released_worker_compares():
