@@ -3,9 +3,9 @@
 Prints the tables of bench/README.md, and exits with 1 if kvstore misses a condition. It needs root and Go.
 The logs of the members and the clients go to build/bench/storms.
 
-Each row has a new cluster of three members on one machine. After the set-up, a cgroup limits each member to a quarter
-of a core (25 ms in every 100 ms). The flags are those of the benchmarks, and kvstore has the response budget of a
-member with 2 GiB.
+Each row has a new cluster of three members on one machine. The set-up begins once the comparison that follows a start
+is over. Then a cgroup limits each member to a quarter of a core (25 ms in every 100 ms). The flags are those of the
+benchmarks, and kvstore has the response budget of a member with 2 GiB.
 
 The greedy client spreads 6 connections over the members, and exits after 30 s. Its callers call again at once after a
 success, and retry 1 s after the start of a failed attempt. Their deadline is 10 s unless the list gives another.
@@ -61,6 +61,7 @@ from typing import Any, Final
 from bench.builds import CHECKOUT
 from bench.clusters import USER, Members, cluster, etcd_release, resident_bytes
 from bench.delays import go_program
+from kvstore.operations.consistency.periodic_check import POLL_SECONDS, START_SECONDS
 from tests.jepsen.guard import Guarded
 from tests.jepsen.sick.faults import cpu_quota
 from tests.jepsen.sick.probes import experiences
@@ -208,6 +209,7 @@ async def new_trial(workload: str, system: str, options: argparse.Namespace, cgr
     has_users = options.users or workload == "logins"
     async with cluster(system, tls=has_users, flags=FLAGS[system], code=options.code) as (members, _):
         try:
+            await asyncio.sleep(START_SECONDS + 2 * POLL_SECONDS)  # the first comparison is quick in an empty store
             if has_users:
                 await members.enable_auth(users=(USER, BYSTANDER))
             yield Trial(workload, members, options, cgroup, logs)
