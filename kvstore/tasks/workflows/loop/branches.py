@@ -20,8 +20,11 @@ from kvstore.tasks.workflows.loop.context import branch_context, switch_attempt_
 
 # A branch's *serial* is its hash. A run counts them up from a checksum of its id, shifted left by this many bits.
 _SERIAL_BITS: Final = 12
-_NEW_WAIT_FOR_NAME: Final = "_wait_in_place"  # so that a run can go back to a worker of 0.7 on Python 3.11
-_WAIT_FOR_NAMES: Final = ("wait_for", _NEW_WAIT_FOR_NAME)
+# Up to release 0.7, these coroutines of asyncio had one name in journals on Python 3.11, and another on later versions.
+_NAMES_BY_PYTHON: Final[dict[str, tuple[list[str], list[str]]]] = {
+    "wait_for": (["_wait_in_place"], ["wait_for"]),
+    "_wrap_awaitable": ([], ["_wrap_awaitable"]),
+}
 
 _LIBRARIES: Final = ("asyncio", "threading", "contextlib", "kvstore.tasks", "kvstore.contrib")
 
@@ -84,6 +87,11 @@ class Branch(asyncio.Task[Any]):
 
     def get_coro(self) -> Any:
         return self._coroutine
+
+    def cancelling(self) -> int:
+        """A failing `TaskGroup` asks this only to cancel its parent again, which would interrupt the compensation."""
+        is_asked_by_group = sys._getframe(1).f_globals is vars(asyncio.taskgroups)
+        return 0 if is_asked_by_group else super().cancelling()
 
     def _coroutines(self) -> Iterator[Any]:
         """Yield the coroutine of a blocked branch, the one that it awaits, and so on."""
@@ -163,7 +171,7 @@ class Branches:
         self.attempt_context = copy_context()  # the context variables that the worker has set for this attempt
         self.on_error: Callable[[Branch, Exception], None] = lambda *_: None  # called when a branch raises
         self._recorded_ids = recorded_ids  # the branches that have entries in the journal
-        self._wait_for_name = ""  # the name of `asyncio.wait_for` in the journal, once it is known
+        self._recorded_names: dict[str, list[str]] = {}  # those of _NAMES_BY_PYTHON that the journal is known to have
 
     def current(self) -> Branch:
         """Return the running branch. A plain callback counts as part of the root."""
@@ -217,20 +225,21 @@ class Branches:
         parameters = code.co_varnames[: code.co_argcount + code.co_kwonlyargcount]
         arguments = [values.get(name) for name in parameters]
         identifying = [argument for argument in arguments if type(argument) in (str, int)]
-        if code is asyncio.wait_for.__code__:
-            return [self._recorded_wait_for_name(parent, identifying) or _NEW_WAIT_FOR_NAME, *identifying]
+        if code.co_name in _NAMES_BY_PYTHON and code.co_filename == asyncio.wait_for.__code__.co_filename:
+            return [*self._recorded_name(parent, code.co_name, identifying), *identifying]
         return [code.co_name, *identifying]
 
-    def _recorded_wait_for_name(self, parent: Branch, arguments: list[object]) -> str:
-        """Return the name that the coroutine of `asyncio.wait_for` has in the journal, or "" if it has none yet.
+    def _recorded_name(self, parent: Branch, function: str, arguments: list[object]) -> list[str]:
+        """Return the name that a coroutine of asyncio has in the journal.
 
-        In releases up to 0.7, the name depended on the version of Python. A run keeps the name of its journal.
+        If it has none yet, it gets that of Python 3.11, so that the run can go back to a worker of 0.7.
         """
-        if not self._wait_for_name:
-            for name in _WAIT_FOR_NAMES:
-                if parent.peek_id(name, *arguments) in self._recorded_ids:
-                    self._wait_for_name = name
-        return self._wait_for_name
+        names = _NAMES_BY_PYTHON[function]
+        if function not in self._recorded_names:
+            for name in names:
+                if parent.peek_id(*name, *arguments) in self._recorded_ids:
+                    self._recorded_names[function] = name
+        return self._recorded_names.get(function, names[0])
 
 
 @final

@@ -324,3 +324,39 @@ async def test_finish_outlasts_cancellations_and_reports_its_failure(history, ou
     assert outcome in await history.finish(main)
     assert history.done == ["refund"]
     assert "unhandled" not in caplog.text
+
+
+async def book_and_fail_to_clean_up():
+    async def book():
+        try:
+            await wf.wait_for("confirmed")
+        except asyncio.CancelledError:
+            raise NonRetryable from None
+
+    async with asyncio.TaskGroup() as group:
+        group.create_task(book())
+
+
+@pytest.mark.parametrize("canceller", ["user", "sibling"])
+@in_virtual_time
+async def test_group_that_fails_after_a_cancellation_does_not_cancel_the_compensation(history, canceller):
+    async def saga():
+        try:
+            await book_and_fail_to_clean_up()
+        except Exception:
+            await wf.step(history.do, "refund")
+            await wf.step(history.do, f"{asyncio.current_task().cancelling()} cancellation")
+        return "finished"
+
+    async def beside_failing_sibling():
+        with suppress(ExceptionGroup):
+            async with asyncio.TaskGroup() as group:
+                group.create_task(saga())
+                await wf.sleep(3)
+                raise NonRetryable
+        return "finished"
+
+    if canceller == "user":
+        history.cancel_at = 3
+    assert await history.finish(saga if canceller == "user" else beside_failing_sibling) == "finished"
+    assert history.done == ["refund", "1 cancellation"]

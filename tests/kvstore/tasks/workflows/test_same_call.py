@@ -15,7 +15,8 @@ from kvstore.tasks import App, NonRetryable
 from kvstore.tasks import workflows as wf
 from kvstore.tasks.workflows.engine.moved_errors import with_current_modules
 from kvstore.tasks.workflows.error_records import dump_error
-from kvstore.tasks.workflows.identity import digest
+from kvstore.tasks.workflows.identity import digest, short_digest
+from kvstore.tasks.workflows.loop.branches import Branches
 from tests.kvstore.tasks.workflows import released_journal
 from tests.kvstore.tasks.workflows.histories import in_virtual_time
 from tests.sim.properties.workflows.worlds import Kind, run_virtually
@@ -143,15 +144,8 @@ def released_entries():
     return [ParseDict(entry, Kind()) for entry in json.loads(text)]
 
 
-def name_wait_for(monkeypatch, name):
-    """Give `asyncio.wait_for` the name that it has in the journals of some releases."""
-    monkeypatch.setattr(asyncio.wait_for, "__code__", asyncio.wait_for.__code__.replace(co_name=name))
-
-
-@pytest.mark.parametrize("name", ["_wait_in_place", "wait_for"])
 @in_virtual_time
-async def test_released_journal_replays_on_each_python(history, monkeypatch, name):
-    name_wait_for(monkeypatch, name)
+async def test_released_journal_replays(history):
     history.entries = released_entries()
     assert (await history.finish(released_journal.workflow(history, wf.finish)), history.done) == ("finished", [])
 
@@ -197,3 +191,41 @@ def test_new_journal_has_all_that_a_released_worker_compares():
     for new, old in zip(run_virtually(released_journal.record()), released_entries(), strict=True):
         assert (new.key, new.call, new.branch) == (old.key, old.call, old.branch)
         assert new.numbers[: len(old.numbers)] == old.numbers
+
+
+class Awaitable:
+    def __init__(self, coroutine):
+        self.coroutine = coroutine
+
+    def __await__(self):
+        return self.coroutine.__await__()
+
+
+def with_timeout(coroutine):
+    return asyncio.wait_for(coroutine, 5.0)
+
+
+@pytest.mark.parametrize(
+    ("wrap", "name"),
+    [
+        pytest.param(Awaitable, (), id="awaitable on Python 3.11"),
+        pytest.param(Awaitable, ("_wrap_awaitable",), id="awaitable on Python 3.12"),
+        pytest.param(with_timeout, ("_wait_in_place",), id="wait_for on Python 3.11"),
+        pytest.param(with_timeout, ("wait_for",), id="wait_for on Python 3.12"),
+    ],
+)
+@in_virtual_time
+async def test_task_of_asyncio_keeps_the_name_that_a_release_has_given_it(history, monkeypatch, wrap, name):
+    async def main():
+        await asyncio.gather(wrap(wf.step(history.do, "charge")))
+        await wf.wait_for("go")
+        await asyncio.gather(wrap(wf.step(history.do, "ship")))
+        return "finished"
+
+    with monkeypatch.context() as released:
+        released.setattr(Branches, "identity", lambda *_: name)
+        history.deploy(main)
+        await history.until_waiting()
+    assert (await history.finish(main), history.done) == ("finished", ["charge", "ship"])
+    branches = [entry.branch for entry in history.entries if entry.kind == Kind.STEP]
+    assert branches == [short_digest(0, name, calls) for calls in (1, 2)]

@@ -9,7 +9,7 @@ from unittest.mock import patch
 
 from kvstore.tasks import workflows as wf
 from tests.sim.properties.workflows.programs import LONGEST_MS, Interpreter, Node, generate
-from tests.sim.properties.workflows.worlds import Durable, Kind, Plain, Violation, run_virtually
+from tests.sim.properties.workflows.worlds import Durable, Kind, Plain, PlainTask, Violation, run_virtually
 
 WAYS = ("replayed", "cached", "crashed", "handed over", "mixed")
 # A crash ends an interrupted step at the very time of another event, so the two may have either order.
@@ -98,10 +98,13 @@ def check_outcome(world, node, outcome):
     async def plain(head_start):
         program = Interpreter(Plain(step_ends(world, head_start), world.signals))
         program.compensated = world.interpreter.compensated
+        loop = asyncio.get_running_loop()
+        loop.set_task_factory(lambda _, coroutine, **options: PlainTask(coroutine, loop=loop, **options))
         task = asyncio.create_task(program.main(node))
         if world.cancel_at:
-            asyncio.get_running_loop().call_at(world.cancel_at, task.cancel)
+            loop.call_at(world.cancel_at, task.cancel)
         await asyncio.wait([task])
+        program.is_cancellation = lambda _: True  # a remaining task must not swallow the cancellation of a closing loop
         return "cancelled" if task.cancelled() else task.result(), program.final
 
     durable = outcome, world.interpreter.final

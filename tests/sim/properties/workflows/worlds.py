@@ -1,6 +1,7 @@
 """Runs a program as a workflow, on a stand-in for the cluster that has no latency, or with plain asyncio."""
 
 import asyncio
+import inspect
 import json
 import selectors
 from collections import Counter
@@ -64,6 +65,13 @@ def run_virtually(coroutine):
 
 async def sleep_until(seconds):
     await asyncio.sleep(min(seconds - asyncio.get_running_loop().time(), 2 * HORIZON_SECONDS))
+
+
+class PlainTask(asyncio.Task):
+    """Differs from asyncio in one rule, as workflows do: a `TaskGroup` that fails does not cancel its parent again."""
+
+    def cancelling(self):
+        return 0 if inspect.currentframe().f_back.f_globals is vars(asyncio.taskgroups) else super().cancelling()
 
 
 class Plain:
