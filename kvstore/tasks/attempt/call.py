@@ -12,6 +12,7 @@ from kvstore.client.calls.context import on_rate_limit
 from kvstore.tasks.app import App
 from kvstore.tasks.attempt.group_results import GroupResult, decode_results
 from kvstore.tasks.attempt.outcome import Failure, Outcome, Success
+from kvstore.tasks.attempt.pending_cancellation import DropPendingCancellation
 from kvstore.tasks.change import Attempt, running
 from kvstore.tasks.django import check_async_connections, fresh_connections
 from kvstore.tasks.function import TaskFunction
@@ -60,7 +61,7 @@ class FunctionCall:
         try:
             check_async_connections()
             hook_scope = around_async(hooks, self.function, attempt) if hooks else nullcontext()
-            async with hook_scope:
+            async with hook_scope, DropPendingCancellation():
                 if hooks:
                     self.context = copy_context()
                 result = await self._limited(self._bind_arguments())

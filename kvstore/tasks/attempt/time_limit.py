@@ -7,6 +7,7 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any, final
 
+from kvstore.tasks.attempt.pending_cancellation import DropPendingCancellation
 from kvstore.tasks.errors import TimeLimitExceeded
 
 
@@ -40,7 +41,8 @@ class TimeLimit:
         assert task is not None
         try:
             self._arm(partial(task.get_loop().call_soon_threadsafe, task.cancel))
-            return await function()
+            async with DropPendingCancellation():
+                return await function()
         finally:
             self._disarm()
 

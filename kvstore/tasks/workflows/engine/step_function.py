@@ -7,6 +7,7 @@ from contextlib import nullcontext
 from functools import partial
 from typing import Any
 
+from kvstore.tasks.attempt.pending_cancellation import DropPendingCancellation
 from kvstore.tasks.change import Attempt, running
 from kvstore.tasks.django import check_async_connections
 from kvstore.tasks.workflows.run import Run
@@ -37,7 +38,7 @@ async def call_step_function(
         return grace is not None or not _has_expired(limit)
 
     try:
-        async with limit or nullcontext():
+        async with DropPendingCancellation(), limit or nullcontext():
             if inspect.iscoroutinefunction(function.func):
                 result = function()
             else:
