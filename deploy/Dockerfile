@@ -22,7 +22,9 @@ COPY kvstore kvstore
 COPY proto proto
 # With --build-arg COMPILE_KVSTORE=0, the image has the plain build.
 ARG COMPILE_KVSTORE=1
-RUN PYTHONPATH=/opt/mypyc /opt/kvstore/bin/pip install --no-cache-dir --no-deps --no-build-isolation . && \
+# Without PYTHONSAFEPATH, mypy ignores the first entry of sys.path, which in pip's build is the folder with the stubs.
+RUN PYTHONSAFEPATH=1 PYTHONPATH=/opt/mypyc \
+    /opt/kvstore/bin/pip install --no-cache-dir --no-deps --no-build-isolation . && \
     /opt/kvstore/bin/pip uninstall --yes --quiet setuptools pip
 
 FROM python:3.14-slim
