@@ -3,13 +3,13 @@
 import asyncio
 import math
 import tempfile
-import time
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import ExitStack, asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
+from time import perf_counter, sleep  # the real ones, which the simulation does not replace
 from typing import Any, Final, final
 from unittest.mock import patch
 
@@ -245,12 +245,12 @@ class World(Environment):
         while not cluster.serving():
             await asyncio.sleep(0.01)
         member = cluster.serving()[0]
-        cluster.origin = replace(member.origin, revision=member.server.store.current_revision)  # after the jump
         cluster.started = cluster.now
         if member.config.backup_on_bootstrap != "warn":
             cluster.is_restored = bool(member.origin.timeline)
             self.marks["restored_unattended"] += cluster.is_restored
-            self.checker.check_unnamed(member.origin, LATEST, cluster.created)
+            self.checker.check_unnamed(member.origin, LATEST, cluster.created)  # which also sets its `given_up`
+        cluster.origin = replace(member.origin, revision=member.server.store.current_revision)  # after the jump
         await asyncio.gather(cluster.write(), self._run_jobs(cluster))
 
     async def _replace_clusters(self) -> None:
@@ -416,7 +416,7 @@ class World(Environment):
                 await asyncio.sleep(delays.random())
             await flush(engine)
             while engine.merges_left:
-                time.sleep(0.001)
+                sleep(0.001)
 
         run = {"in_daemon_thread": threads.run}
         store = self.checker.store
@@ -448,7 +448,7 @@ class World(Environment):
 
 
 def run(seed: int, trace: list[str] | None = None, seconds: float = SECONDS) -> Outcome:
-    began = time.perf_counter()
+    began = perf_counter()
     with tempfile.TemporaryDirectory(prefix="sim-", dir=_MEMORY if _MEMORY.is_dir() else None) as folder:
         world = World(seed, seconds, Path(folder), trace)
         violation = ""
@@ -463,7 +463,7 @@ def run(seed: int, trace: list[str] | None = None, seconds: float = SECONDS) -> 
     return Outcome(
         seed,
         world.loop.time(),
-        time.perf_counter() - began,
+        perf_counter() - began,
         sum([len(cluster.writes) for cluster in world.checker.clusters]),
         world.operations,
         world.checker.restores,
