@@ -57,7 +57,7 @@ def _check_list(world: World, call: Call, response: Any) -> None:
         case "Keys/Topics":
             listed = list(response.names)
             paths = [key.split(b"/") for key in state.keys if key.startswith(b"kvstore/topics/") and user.may_read(key)]
-            expected = list({path[2] for path in paths})
+            expected = list({path[2] for path in paths if len(path) > 3})
         case "Keys/Leases":
             listed = [one.ID for one in response.leases if state.keys_of(one.ID) and one.ID not in world.owners]
             leased = [lease for lease in state.leases if state.keys_of(lease) and lease not in world.owners]

@@ -1,8 +1,10 @@
 """Checks a step's changes: the user must be permitted to make each, and task IDs must not collide across queues."""
 
+import re
 from collections.abc import Iterator, Mapping
 from typing import Any
 
+from kvstore.pb import rpc_pb2 as rpc
 from kvstore.pb import tasks_pb2 as pb
 from tests.sim.properties.isolation.model import RESERVED_IDS, User, is_subscription
 from tests.sim.properties.isolation.task_requests import scheduled_id
@@ -46,10 +48,15 @@ class Writes:
     def _check_keys(self, before: State, user: User | None, ended: list[Call]) -> None:
         world = self._world
         contenders = [call.user for call in ended if call.request.method in ("Lock/Lock", "Election/Campaign")]
+        accepted = [call.request for call in ended if call.exchange.error is None]
+        txns = [one.message for one in accepted if one.method == "KV/Txn"]
+        txns += [one.message.txn for one in accepted if one.method in ("Tasks/Submit", "Tasks/Complete")]
+        records = {key for txn in txns for key in _records_of(txn)}
         for key, old, new in changed(before.keys, world.state.keys):
             has_expired = user is None and new is None and old.lease and old.lease not in world.state.leases
             is_withdrawn = new is None and any(contender.may_write(key) for contender in contenders)
-            if has_expired or is_withdrawn:
+            is_record = key in records and old is None and not new.value and not new.lease
+            if has_expired or is_withdrawn or is_record:
                 continue
             if user is None or not user.may_write(key):
                 raise Finding(f"{_name(user)} changed the key {key!r}")
@@ -180,6 +187,15 @@ class Writes:
             for id_, status in before.tasks.items()
             if status.task.queue == task.queue and (id_ == task.id or status.task.payload == payload)
         ]
+
+
+def _records_of(txn: rpc.TxnRequest) -> Iterator[bytes]:
+    """Yield the keys that record the txn's comparisons of topics' keys. Writing them needs no permission."""
+    for compare in txn.compare:
+        if topic := re.match(b"(kvstore/topics/[^/]+)/", compare.key):
+            yield topic[1] + b":compared"
+    for op in [*txn.success, *txn.failure]:
+        yield from _records_of(op.request_txn)
 
 
 def _name(user: User | None) -> str:
