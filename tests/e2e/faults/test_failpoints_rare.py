@@ -171,10 +171,12 @@ def test_s58_stalled_leader_cannot_revoke_a_lease_that_its_successor_renews(
     with make_cluster(3, admin=True) as cluster:
         leader = cluster.wait_leader()
         others = [member for member in cluster.members if member is not leader]
+        stalled_id = leader.member_id
         lease = Lease(cluster, 7, 2)
         leader.arm("leaseBeforeRevoke", "1*sleep(5000)")
         stalled = time.monotonic()
-        cluster.wait_leader(other_than=leader, timeout=15)
+        # `wait_leader` would also ask the stalled member, for longer than the next leader waits for a renewal.
+        wait_for(lambda: (status := others[0].status()) and status.leader not in (0, stalled_id), "the next leader")
         wait_for(lambda: lease.keep_alive(others[0]) > 0, "the next leader keeps it alive")
         hits = 0
         while not hits or time.monotonic() < stalled + 12:
