@@ -155,8 +155,8 @@ def clean(prefix: str) -> None:
         time.sleep(0.02)
     for one in held:
         os.close(one)
-    for target in mounts(prefix):
-        subprocess.run(["umount", target], check=False)
+    for target in mounts(prefix):  # the threads of a killed process may still have files open
+        subprocess.run(["umount", "--lazy", target], check=False)
     subprocess.run(["ip", "link", "del", prefix], check=False, stderr=subprocess.DEVNULL)
     for group in cgroups(prefix):
         with contextlib.suppress(OSError):

@@ -231,9 +231,8 @@ def test_drop_times_out_and_reject_refuses_a_connection(netns: dict[str, str], t
 def left(prefix: str, pids: Collection[int]) -> list[str]:
     """Return the remaining resources that are named with the prefix, and those of `pids` that are still running."""
     links = [path.name for path in Path("/sys/class/net").iterdir() if path.name == prefix]
-    mounts = [line for line in Path("/proc/mounts").read_text().splitlines() if prefix in line]
-    named = [*guard.namespaces(prefix), *guard.cgroups(prefix), *guard.containers(prefix), *links, *mounts]
-    return [*map(str, named), *(str(pid) for pid in pids if not has_exited(pid))]
+    named = [*guard.namespaces(prefix), *guard.cgroups(prefix), *guard.containers(prefix), *links]
+    return [*map(str, named), *guard.mounts(prefix), *(str(pid) for pid in pids if not has_exited(pid))]
 
 
 def inodes(prefix: str) -> set[int]:
