@@ -1,4 +1,4 @@
-"""Tests that a shipped log that vanishes is noticed in time. tests/sim/backups shortens that interval."""
+"""Scripted tests of gaps in the shipped log, which tests/sim/backups rarely reaches or gives a shorter interval."""
 
 import asyncio
 from unittest.mock import patch
@@ -9,8 +9,10 @@ from kvstore.operations.backup.complete.timeline import Part, Timeline
 from kvstore.operations.recovery import coverage
 from kvstore.operations.recovery.base_writer import RENEW_PARTS
 from kvstore.operations.recovery.coverage import FULL_LISTING_SECONDS, Coverage
+from kvstore.operations.recovery.point_in_time import Target
 from kvstore.operations.recovery.progress import STALE_SECONDS
-from tests.sim.backups.cluster import Cluster
+from tests.sim.backups.checks import PROMISE
+from tests.sim.backups.cluster import Cluster, State
 from tests.sim.backups.store import Store
 from tests.sim.backups.world import World
 from tests.sim.scripted_cluster import start, until
@@ -98,6 +100,38 @@ def test_restart_neither_hides_a_gap_nor_forgets_the_base_backup(tmp_path):
 
     def parts():
         return sorted(path for path in store.objects if "/parts/" in path)
+
+    world = World(SEED, 0, tmp_path, None)
+    checker = world.checker
+    store = checker.store
+    run(world, script)
+
+
+def test_restart_ships_the_entries_before_a_base_backup_that_overtook_the_parts(tmp_path):
+    async def script():
+        cluster = Cluster(world, store, "cluster")
+        checker.clusters.append(cluster)
+        [member] = await start(cluster.members)
+        cluster.origin = member.origin
+        await until(lambda: member.server.shipper.restorable_time)
+
+        with patch.object(store, "put", put_all_but_parts):
+            writing = cluster.client.spawn(cluster.write())
+            await until(lambda: len(cluster.writes) >= 3)
+            writing.cancel()
+            await member.process.spawn(member.server.shipper._progress.writer.renew_base())
+            member.crash()
+        await start([member])
+        await asyncio.sleep(PROMISE)
+
+        for write in cluster.writes:
+            restored = checker._try(store.url, Target(revision=write.revision))
+            assert isinstance(restored, State) and restored.revision == write.revision, restored
+
+    def put_all_but_parts(path, *arguments):
+        if "/parts/" in path:
+            raise Transient("unreachable")
+        Store.put(store, path, *arguments)
 
     world = World(SEED, 0, tmp_path, None)
     checker = world.checker
