@@ -126,7 +126,8 @@ def test_restart_ships_the_entries_before_a_base_backup_that_overtook_the_parts(
 
         for write in cluster.writes:
             restored = checker._try(store.url, Target(revision=write.revision))
-            assert isinstance(restored, State) and restored.revision == write.revision, restored
+            assert isinstance(restored, State), restored
+            assert restored.revision == write.revision
 
     def put_all_but_parts(path, *arguments):
         if "/parts/" in path:
