@@ -3,6 +3,7 @@
 typer's own tables shorten long names to fit 80 columns, which makes them impossible to copy.
 """
 
+from difflib import get_close_matches
 from typing import Any, Final
 
 import typer
@@ -17,6 +18,7 @@ PLACEHOLDERS_TO_OUTPUT: Final = str.maketrans({"\ue000": "-", "\ue001": "\033[1m
 NAMES_WIDTH_MAX: Final = 30  # the width of the left column; longer names get a line of their own
 SUMMARY_LENGTH_MAX: Final = 1000  # so high that no subcommand's summary is truncated
 _USAGE_ERROR: Final = 2  # the exit code
+_TYPO_SIMILARITY: Final = 0.75  # that of two swapped letters among four
 
 
 class _HelpMixin:
@@ -48,6 +50,11 @@ class Group(_HelpMixin, TyperGroup):
             typer.echo(ctx.get_help(), err=True)
             raise typer.Exit(_USAGE_ERROR)
         return super().parse_args(ctx, args)
+
+    def resolve_command(self, ctx: Any, args: list[str]) -> Any:
+        """Suggest a command only for a typo. typer would also offer `backup create FILE` for `backup restore FILE`."""
+        self.suggest_commands = bool(get_close_matches(args[0], self.commands, cutoff=_TYPO_SIMILARITY))
+        return super().resolve_command(ctx, args)
 
 
 def _write_help(command: Any, ctx: Any, formatter: Any) -> None:

@@ -39,6 +39,14 @@ def test_chunked_delete_uses_one_revision_per_chunk(cluster: Cluster) -> None:
     assert done["header"]["revision"] == before + 3
 
 
+@pytest.mark.parametrize("words", [["backup", "restore"], ["restore"], ["set"]])
+def test_another_word_is_not_taken_for_a_typo(words: list[str]) -> None:
+    """`backup create FILE` would replace the file that was to be restored."""
+    error = run("kvctl", *words, "FILE").error
+    assert "No such command" in error
+    assert "Did you mean" not in error
+
+
 def test_global_options_work_before_or_after_the_subcommand(cluster: Cluster) -> None:
     endpoints = ",".join(cluster.endpoints)
     assert run("kvctl", "put", "g", "1", "--endpoints", endpoints).ok() == b"OK\n"
