@@ -25,6 +25,7 @@ from rich.table import Table
 
 from kvstore.cli.local_cluster import POLL_SECONDS, LocalCluster, LocalError, LocalMember, check_ports, exit_message
 from kvstore.common.paths import exists
+from kvstore.store.data.layout import MEMBER_FILE
 
 LAYOUT_FILE: Final = "local.json"  # records the cluster's size and base port in its data directory
 
@@ -91,6 +92,8 @@ def _record_or_check_layout(path: Path, size: int, base_port: int) -> None:
     try:
         path.mkdir(mode=0o700, parents=True, exist_ok=True)
         if not exists(file):
+            if exists(path / MEMBER_FILE):  # an empty cluster in a restored directory would look like a lost backup
+                raise LocalError(f"{path} holds one member; start that with `kvstore serve`, or use another --data-dir")
             file.write_text(json.dumps(layout))
             return
         stored = json.loads(file.read_text())
