@@ -24,6 +24,7 @@ from kvstore.store.state.mvcc.reads.meter import Allowance
 
 ENTRY_KEYS: Final = 1_000_000  # examining this many keys takes one to two seconds
 ENTRY_BYTES: Final = 256 << 20
+SEEK_KEYS: Final = 16  # starting a scan costs about as much as examining this many keys
 SHARE_KEYS: Final = 1_000
 SHARE_BYTES: Final = 2 << 20  # more than the largest value
 # Limits the bytes that puts with ignore_value copy, since the copies stay in memory until the entry is committed.

@@ -4,15 +4,22 @@ The record is an ordinary key beside the topic (common/queues/topics.py), so bac
 
 Only a txn that writes counts. One whose comparison fails must create no revision, and the deletions of a full store
 compare keys themselves (queues/space/topic_keys.py).
+
+Only a topic that has keys, or gets one from the txn, gets a record. A user who may only read a prefix of topics could
+otherwise fill its quota, by comparing ever new names.
 """
 
 from typing import Final
 
 from kvstore.common import levels
-from kvstore.common.queues.topics import compared_key
+from kvstore.common.queues.topics import compared_key, topic_prefix
 from kvstore.common.reserved import TOPIC_KEYS
 from kvstore.common.transactions import AnyOp, AnyTxn
+from kvstore.store.state.mvcc import schema
+from kvstore.store.state.mvcc.entry_cost import SEEK_KEYS
 from kvstore.store.state.mvcc.group.write_group import WriteGroup
+from kvstore.store.state.mvcc.reads.meter import Allowance
+from kvstore.store.state.mvcc.slices import Budget
 from kvstore.store.state.txn.duplicate_keys import written_key
 
 _NO_LEASE: Final = 0
@@ -26,13 +33,39 @@ def is_first_comparison(group: WriteGroup, key: bytes) -> bool:
     return bool(record) and group.get_latest(record) is None
 
 
-def record_comparisons(group: WriteGroup, request: AnyTxn, ops: list[AnyOp]) -> None:
-    """Call this once the txn has run the operations `ops`."""
-    for key in _compared_keys(request):
-        if is_first_comparison(group, key):
-            if not any(map(written_key, ops)):
-                return
-            group.put(compared_key(key), b"", _NO_LEASE, None)
+async def new_records(group: WriteGroup, request: AnyTxn, ops: list[AnyOp], allowance: Allowance) -> list[bytes]:
+    """Return the records that the txn must write besides its operations `ops`. Raises KvError."""
+    topics = {topic_prefix(key) for key in _compared_keys(request) if is_first_comparison(group, key)}
+    if not topics:
+        return []
+    written = {key for op in ops if (key := written_key(op))}
+    if not written:
+        return []
+
+    written_topics = {topic_prefix(key) for key in written}
+    records = []
+    budget = group.budget()
+    for topic in sorted(topics):
+        record = compared_key(topic)
+        if record not in written and (topic in written_topics or await _has_keys(group, topic, allowance, budget)):
+            records.append(record)
+    return records
+
+
+def write_records(group: WriteGroup, records: list[bytes]) -> None:
+    for record in records:
+        group.put(record, b"", _NO_LEASE, None)
+
+
+async def _has_keys(group: WriteGroup, topic: bytes, allowance: Allowance, budget: Budget) -> bool:
+    allowance.charge(keys=SEEK_KEYS, size=0)
+    scan = group.scan_latest(topic, schema.after(topic))
+    while not scan.done:
+        await budget.pause_if_spent()
+        for _, kv in scan.rows(1):
+            allowance.charge(keys=1, size=len(kv))
+            return True
+    return False
 
 
 def _compared_keys(request: AnyTxn) -> list[bytes]:

@@ -6,6 +6,7 @@ a prefix that is above its quota can always shrink.
 New messages of a topic are also refused while its backlog is above the limit (operations/retention/meter.py).
 """
 
+from collections.abc import Sequence
 from typing import Final
 
 from kvstore.common.reserved import TOPIC_KEYS
@@ -22,12 +23,19 @@ _CHUNK: Final = 256
 
 
 async def check_txn(
-    group: WriteGroup, ops: list[AnyOp], counters: dict[bytes, bytes], allowance: Allowance, completed_queue: str | None
+    group: WriteGroup,
+    ops: list[AnyOp],
+    counters: dict[bytes, bytes],
+    allowance: Allowance,
+    completed_queue: str | None,
+    *,
+    records: Sequence[bytes],
 ) -> None:
     """Check the operations that a txn will run against the prefix quotas. Raises KvError.
 
     `counters` has the values that the txn's increments will write, by key. `allowance` is charged for the deleted keys
     that have to be read. `completed_queue` is the queue of the task or message that the txn completes, if any.
+    `records` are further keys that it writes, with empty values. They are no messages, so no backlog refuses them.
     """
     quotas = group.quotas
     if quotas is None:
@@ -38,7 +46,7 @@ async def check_txn(
     writes = net_writes(group, ops, written, counters)
     growths: dict[bytes, Growth] = {}  # by prefix
     budget = group.budget()
-    for key, size in writes.value_sizes.items():
+    for key, size in (writes.value_sizes | dict.fromkeys(records, 0)).items():
         _add_put(group, quotas, growths, key, size)
         await budget.pause_if_spent()
 

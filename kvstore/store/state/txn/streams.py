@@ -15,7 +15,7 @@ from kvstore.errors import Code, KvError
 from kvstore.pb.keys_pb2 import AppendRequest, KeysOp
 from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.store.state.mvcc import schema
-from kvstore.store.state.mvcc.entry_cost import EntryCost
+from kvstore.store.state.mvcc.entry_cost import SEEK_KEYS, EntryCost
 from kvstore.store.state.mvcc.reads.meter import Allowance
 from kvstore.store.state.mvcc.slices import Budget
 from kvstore.store.state.mvcc.store import Reader
@@ -24,7 +24,6 @@ from kvstore.store.state.txn.net_writes import KeyIntervals
 
 TOO_COSTLY: Final = errors.not_applied("appends examine or create more keys than one log entry may")
 
-_SEEK_KEYS: Final = 16  # starting a scan costs about as much as examining this many keys
 _CHUNK_MAX: Final = 64
 _VERSION_DIGITS_MAX: Final = 20
 _SHOWN_BYTES: Final = 100  # how much of a stream's name an error shows
@@ -148,7 +147,7 @@ async def _first_event(
     """Return the lowest number in [start, end) that an event has, or 0."""
     if start >= end:
         return 0
-    _charge(allowance, _SEEK_KEYS, 0)
+    _charge(allowance, SEEK_KEYS, 0)
     scan = reader.scan_latest(event_key(stream, start), event_key(stream, end))
     chunk_keys = 1
     while not scan.done:

@@ -25,7 +25,7 @@ from kvstore.store.state.mvcc.overlay import add_interval
 from kvstore.store.state.mvcc.reader import NOTHING_EXPIRED
 from kvstore.store.state.mvcc.reads.meter import Meter
 from kvstore.store.state.mvcc.store import Reader
-from kvstore.store.state.txn.compared_topics import record_comparisons
+from kvstore.store.state.txn.compared_topics import new_records, write_records
 from kvstore.store.state.txn.duplicate_keys import written_key
 from kvstore.store.state.txn.execution import Execution, read_range
 from kvstore.store.state.txn.plan import (
@@ -102,7 +102,8 @@ async def txn(
         ops = with_puts(ops, numbered)
     if check is not None:
         check(succeeded, ops)
-    await check_writes(group, ops, cost, completed_queue)
+    records = await new_records(group, request, ops, cost.compares)
+    await check_writes(group, ops, cost, completed_queue, records)
 
     # 3. Execute them.
     group.txns += 1  # for the metrics
@@ -111,7 +112,7 @@ async def txn(
     meter = group.meter(cost.ranges) if needs_response else None
     execution = Execution(group, meter, numbered)
     parts = await execution.run_txn(group, request, iter(path.outcomes))
-    record_comparisons(group, request, ops)
+    write_records(group, records)
 
     if execution.error is not None:
         detail = " (its compares succeeded)" if succeeded else " (its compares failed)"

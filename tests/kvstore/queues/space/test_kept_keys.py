@@ -72,6 +72,49 @@ async def test_a_comparison_without_a_write_changes_nothing(member, client):
     assert (result.succeeded, member.server.store.current_revision) == (False, revision)
 
 
+async def compare_and_write_elsewhere(client, topic):
+    assert await client.txn([txn.version(f"kvstore/topics/{topic}/absent").equals(0)], [txn.put("own", "")])
+
+
+async def topic_keys_in(client):
+    return [
+        kv.key.decode().removeprefix("kvstore/topics/") for kv in (await client.get("kvstore/topics/", prefix=True)).kvs
+    ]
+
+
+async def test_a_write_elsewhere_records_only_the_topics_that_have_keys(client):
+    await client.publish("shop.orders", "", key="1")
+    await client.publish("shop.emptied", "", key="1")
+    await client.delete("kvstore/topics/shop.emptied/1")
+    for topic in ("shop.order", "shop.orders", "shop.emptied", "shop.unknown"):
+        await compare_and_write_elsewhere(client, topic)
+    assert await topic_keys_in(client) == ["shop.orders/1", "shop.orders:compared"]
+
+
+async def test_the_record_must_fit_the_quota_and_needs_room_only_once(client):
+    await client.set_prefix_quota("kvstore/topics/shop.", max_keys=1)
+    with pytest.raises(errors.QuotaExceeded):
+        await client.publish("shop.orders", "", key="1", expected=0)
+    await client.publish("shop.orders", "", key="1")
+    with pytest.raises(errors.QuotaExceeded):
+        await compare_and_write_elsewhere(client, "shop.orders")
+    assert await topic_keys_in(client) == ["shop.orders/1"]
+    assert not await client.get("own")
+
+    await client.set_prefix_quota("kvstore/topics/shop.", max_keys=2)
+    for _ in range(2):
+        await compare_and_write_elsewhere(client, "shop.orders")
+    assert await topic_keys_in(client) == ["shop.orders/1", "shop.orders:compared"]
+
+
+async def test_a_txn_may_put_the_record_itself(client):
+    await client.set_prefix_quota("kvstore/topics/", max_keys=2)
+    compares = [txn.version(f"kvstore/topics/orders/{key}").equals(0) for key in "12"]
+    puts = [txn.put("kvstore/topics/orders/1", ""), txn.put("kvstore/topics/orders:compared", "mine")]
+    assert await client.txn(compares, puts)
+    assert (await client.get("kvstore/topics/orders:compared")).value == b"mine"
+
+
 async def test_a_limit_deletes_the_keys_of_a_compared_topic(member, client):
     for number in range(3):
         await client.publish("orders", "", key=str(number), expected=0)

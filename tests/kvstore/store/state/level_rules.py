@@ -562,7 +562,8 @@ async def full_store_keeps_a_result(runs):
 
 @from_level(12)
 async def comparison_of_a_topics_key_is_recorded(runs):
-    await runs.must(pb.TxnRequest(compare=[{"key": b"kvstore/topics/t/k"}], success=[{"request_put": {"key": b"k"}}]))
+    key = {"key": b"kvstore/topics/t/k"}
+    await runs.must(pb.TxnRequest(compare=[key], success=[{"request_put": key}]))
     return runs.store.get_latest(b"kvstore/topics/t:compared") is not None
 
 

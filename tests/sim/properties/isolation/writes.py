@@ -51,11 +51,13 @@ class Writes:
         accepted = [call.request for call in ended if call.exchange.error is None]
         txns = [one.message for one in accepted if one.method == "KV/Txn"]
         txns += [one.message.txn for one in accepted if one.method in ("Tasks/Submit", "Tasks/Complete")]
-        records = {key for txn in txns for key in _records_of(txn)}
+        records = {topic + b":compared": topic + b"/" for txn in txns for topic in _compared_topics(txn)}
         for key, old, new in changed(before.keys, world.state.keys):
             has_expired = user is None and new is None and old.lease and old.lease not in world.state.leases
             is_withdrawn = new is None and any(contender.may_write(key) for contender in contenders)
             is_record = key in records and old is None and not new.value and not new.lease
+            if is_record and not any(one.startswith(records[key]) for one in {*before.keys, *world.state.keys}):
+                raise Finding(f"{_name(user)} made the record {key!r} of a topic without keys")
             if has_expired or is_withdrawn or is_record:
                 continue
             if user is None or not user.may_write(key):
@@ -189,13 +191,13 @@ class Writes:
         ]
 
 
-def _records_of(txn: rpc.TxnRequest) -> Iterator[bytes]:
-    """Yield the keys that record the txn's comparisons of topics' keys. Writing them needs no permission."""
+def _compared_topics(txn: rpc.TxnRequest) -> Iterator[bytes]:
+    """Yield the topics of the keys that the txn compares. The store records them, which needs no permission."""
     for compare in txn.compare:
         if topic := re.match(b"(kvstore/topics/[^/]+)/", compare.key):
-            yield topic[1] + b":compared"
+            yield topic[1]
     for op in [*txn.success, *txn.failure]:
-        yield from _records_of(op.request_txn)
+        yield from _compared_topics(op.request_txn)
 
 
 def _name(user: User | None) -> str:
