@@ -92,8 +92,12 @@ def _record_or_check_layout(path: Path, size: int, base_port: int) -> None:
     try:
         path.mkdir(mode=0o700, parents=True, exist_ok=True)
         if not exists(file):
-            if exists(path / MEMBER_FILE):  # an empty cluster in a restored directory would look like a lost backup
-                raise LocalError(f"{path} holds one member; start that with `kvstore serve`, or use another --data-dir")
+            # Beside a restored member, the new ones would form an empty cluster without its users.
+            if found := [*path.glob(MEMBER_FILE), *path.glob(f"m[0-9]*/{MEMBER_FILE}")]:
+                raise LocalError(
+                    f"{found[0].parent} holds a member of another cluster; start it with `kvstore serve`, "
+                    "or use another --data-dir"
+                )
             file.write_text(json.dumps(layout))
             return
         stored = json.loads(file.read_text())

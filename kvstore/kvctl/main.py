@@ -126,7 +126,7 @@ GROUPS: Final = {
     "alarm": "List and clear alarms (quota exceeded, corrupt data).",
     "downgrade": "Downgrade a running cluster by one minor version.",
     "endpoint": "Print the status, health or data hash of each endpoint.",
-    "backup": "Create, verify and list backups, and check the shipped log.",
+    "backup": "Create, verify and list backups, and check the shipped log. `kvstore restore` restores them.",
     "snapshot": "Save, check and restore snapshot files in etcd's format.",
     "auth": "Enable or disable authentication.",
     "user": "Manage users, their passwords and their roles.",

@@ -160,12 +160,14 @@ def test_data_directory_made_with_another_size_or_port_is_refused(tmp_path: Path
     assert "Traceback" not in result.stderr
 
 
-def test_directory_of_a_member_is_refused_instead_of_getting_an_empty_cluster(tmp_path: Path) -> None:
-    (tmp_path / "member.json").write_text("{}")
+@pytest.mark.parametrize("folder", ["", "m1"])
+def test_directory_of_a_member_is_refused_instead_of_getting_an_empty_cluster(tmp_path: Path, folder: str) -> None:
+    (tmp_path / folder).mkdir(exist_ok=True)
+    (tmp_path / folder / "member.json").write_text("{}")
     result = subprocess.run(command(f"--data-dir={tmp_path}"), capture_output=True, text=True, timeout=20, check=False)
     assert result.returncode == 1
     assert "`kvstore serve`" in result.stderr
-    assert [path.name for path in tmp_path.iterdir()] == ["member.json"]
+    assert [path.name for path in tmp_path.iterdir()] == [folder or "member.json"]
 
 
 def test_start_fails_if_a_port_is_in_use(tmp_path: Path) -> None:
