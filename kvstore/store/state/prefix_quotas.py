@@ -38,12 +38,12 @@ class Growth:
         self.keys = 0
         self.size = 0
 
-    def exceeded_limit(self) -> Limit | None:
-        """Return the limit that this growth exceeds, if any."""
+    def exceeded_limit(self, factor: int = 1) -> Limit | None:
+        """Return the limit that this growth exceeds, if any, when each counts `factor` times."""
         quota = self._quota
-        if self.keys > 0 and _exceeds(quota.used_keys + self.keys, quota.max_keys):
+        if self.keys > 0 and _exceeds(quota.used_keys + self.keys, factor * quota.max_keys):
             return _key_limit(self._prefix, f"{quota.max_keys} keys")
-        if self.size > 0 and _exceeds(quota.used_bytes + self.size, quota.max_bytes):
+        if self.size > 0 and _exceeds(quota.used_bytes + self.size, factor * quota.max_bytes):
             return _key_limit(self._prefix, f"{quota.max_bytes} bytes")
         return None
 

@@ -21,8 +21,10 @@ from kvstore.store.state.mvcc.group.write_group import WriteGroup
 from kvstore.store.state.mvcc.reads.meter import Allowance
 from kvstore.store.state.mvcc.slices import Budget
 from kvstore.store.state.txn.duplicate_keys import written_key
+from kvstore.store.state.txn.quotas import check_records
 
 _NO_LEASE: Final = 0
+_CHUNK_MAX: Final = 64
 
 
 def is_first_comparison(group: WriteGroup, key: bytes) -> bool:
@@ -49,6 +51,7 @@ async def new_records(group: WriteGroup, request: AnyTxn, ops: list[AnyOp], allo
         record = compared_key(topic)
         if record not in written and (topic in written_topics or await _has_keys(group, topic, allowance, budget)):
             records.append(record)
+    check_records(group, records)
     return records
 
 
@@ -60,11 +63,14 @@ def write_records(group: WriteGroup, records: list[bytes]) -> None:
 async def _has_keys(group: WriteGroup, topic: bytes, allowance: Allowance, budget: Budget) -> bool:
     allowance.charge(keys=SEEK_KEYS, size=0)
     scan = group.scan_latest(topic, schema.after(topic))
+    chunk_keys = 1  # it grows, since the rows of an ended lease yield no keys
     while not scan.done:
         await budget.pause_if_spent()
-        for _, kv in scan.rows(1):
-            allowance.charge(keys=1, size=len(kv))
+        if rows := scan.rows(chunk_keys):
+            _, first = rows[0]
+            allowance.charge(keys=1, size=len(first))  # chunks may differ between members, but the first key does not
             return True
+        chunk_keys = min(2 * chunk_keys, _CHUNK_MAX)
     return False
 
 

@@ -7,7 +7,6 @@ An EntryCost limits what every member must read to apply one request. Its `compa
 request's effect, and so also those for puts and quotas. Its `copies` covers the values that are written again.
 """
 
-from collections.abc import Sequence
 from typing import Final
 
 from kvstore import errors
@@ -59,23 +58,18 @@ def charge_put(reader: Reader, request: AnyPut, cost: EntryCost) -> None:
 
 
 async def check_writes(
-    group: WriteGroup,
-    ops: list[AnyOp],
-    cost: EntryCost,
-    completed_queue: str | None = None,
-    records: Sequence[bytes] = (),
+    group: WriteGroup, ops: list[AnyOp], cost: EntryCost, completed_queue: str | None = None
 ) -> None:
     """Check a txn that may write: as `check_against_state` does, and also its increments and quotas. Raises KvError.
 
     `completed_queue` is the queue of the task that the txn completes, if any, which the quotas take into account.
-    `records` are the keys of compared_topics.py that the txn writes besides `ops`.
     """
     check_against_state(group, ops)
     # All operations of a txn have one type: etcd's, or KeysOp, which adds increments and TTLs.
     may_increment = len(ops) > 0 and isinstance(ops[0], KeysOp)
     counters = new_values(group, ops) if may_increment else {}
     if group.quotas is not None:
-        await quotas.check_txn(group, ops, counters, cost.compares, completed_queue, records=records)
+        await quotas.check_txn(group, ops, counters, cost.compares, completed_queue)
 
 
 def check_against_state(reader: Reader, ops: list[AnyOp]) -> None:

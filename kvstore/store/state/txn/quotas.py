@@ -6,7 +6,6 @@ a prefix that is above its quota can always shrink.
 New messages of a topic are also refused while its backlog is above the limit (operations/retention/meter.py).
 """
 
-from collections.abc import Sequence
 from typing import Final
 
 from kvstore.common.reserved import TOPIC_KEYS
@@ -23,19 +22,12 @@ _CHUNK: Final = 256
 
 
 async def check_txn(
-    group: WriteGroup,
-    ops: list[AnyOp],
-    counters: dict[bytes, bytes],
-    allowance: Allowance,
-    completed_queue: str | None,
-    *,
-    records: Sequence[bytes],
+    group: WriteGroup, ops: list[AnyOp], counters: dict[bytes, bytes], allowance: Allowance, completed_queue: str | None
 ) -> None:
     """Check the operations that a txn will run against the prefix quotas. Raises KvError.
 
     `counters` has the values that the txn's increments will write, by key. `allowance` is charged for the deleted keys
     that have to be read. `completed_queue` is the queue of the task or message that the txn completes, if any.
-    `records` are further keys that it writes, with empty values. They are no messages, so no backlog refuses them.
     """
     quotas = group.quotas
     if quotas is None:
@@ -46,7 +38,7 @@ async def check_txn(
     writes = net_writes(group, ops, written, counters)
     growths: dict[bytes, Growth] = {}  # by prefix
     budget = group.budget()
-    for key, size in (writes.value_sizes | dict.fromkeys(records, 0)).items():
+    for key, size in writes.value_sizes.items():
         _add_put(group, quotas, growths, key, size)
         await budget.pause_if_spent()
 
@@ -56,6 +48,22 @@ async def check_txn(
             await _subtract_deleted(group, growth, prefix, writes, allowance)
             if limit := growth.exceeded_limit():
                 raise refusal(quotas, limit)
+
+
+def check_records(group: WriteGroup, records: list[bytes]) -> None:
+    """Refuse the records of compared topics only beyond twice a limit, which leaves room for one beside each key.
+
+    At the limit itself, a team's full quota would stop the other teams that only read its topics.
+    """
+    quotas = group.quotas
+    if quotas is None:
+        return
+    growths: dict[bytes, Growth] = {}
+    for record in records:
+        _add_put(group, quotas, growths, record, 0)
+    for growth in growths.values():
+        if limit := growth.exceeded_limit(factor=2):
+            raise refusal(quotas, limit)
 
 
 def _check_backlogs(

@@ -103,7 +103,7 @@ async def txn(
     if check is not None:
         check(succeeded, ops)
     records = await new_records(group, request, ops, cost.compares)
-    await check_writes(group, ops, cost, completed_queue, records)
+    await check_writes(group, ops, cost, completed_queue)
 
     # 3. Execute them.
     group.txns += 1  # for the metrics

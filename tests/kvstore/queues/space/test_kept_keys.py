@@ -91,24 +91,42 @@ async def test_a_write_elsewhere_records_only_the_topics_that_have_keys(client):
     assert await topic_keys_in(client) == ["shop.orders/1", "shop.orders:compared"]
 
 
-async def test_the_record_must_fit_the_quota_and_needs_room_only_once(client):
-    await client.set_prefix_quota("kvstore/topics/shop.", max_keys=1)
+async def test_a_full_quota_stops_neither_a_reader_nor_an_overwrite(client):
+    await client.set_prefix_quota("kvstore/topics/shop.", max_keys=2)
+    for topic in ("shop.a", "shop.b"):
+        await client.publish(topic, "", key="1")
+    await compare_and_write_elsewhere(client, "shop.a")
+    await client.publish("shop.b", "", key="1", expected=1)
+    assert await topic_keys_in(client) == ["shop.a/1", "shop.a:compared", "shop.b/1", "shop.b:compared"]
+
+
+@pytest.mark.parametrize("limit", [{"max_keys": 1}, {"max_bytes": 30}])
+async def test_records_stop_at_twice_the_quota(client, limit):
+    await client.set_prefix_quota("kvstore/topics/shop.", **limit)
+    await client.publish("shop.a", "", key="1")
+    await compare_and_write_elsewhere(client, "shop.a")
+    await client.txn([], [txn.delete("kvstore/topics/shop.a/1"), txn.put("kvstore/topics/shop.b/1", "")])
+    await client.delete("own")
     with pytest.raises(errors.QuotaExceeded):
-        await client.publish("shop.orders", "", key="1", expected=0)
-    await client.publish("shop.orders", "", key="1")
-    with pytest.raises(errors.QuotaExceeded):
-        await compare_and_write_elsewhere(client, "shop.orders")
-    assert await topic_keys_in(client) == ["shop.orders/1"]
+        await compare_and_write_elsewhere(client, "shop.b")
+    assert await topic_keys_in(client) == ["shop.a:compared", "shop.b/1"]
     assert not await client.get("own")
 
-    await client.set_prefix_quota("kvstore/topics/shop.", max_keys=2)
-    for _ in range(2):
-        await compare_and_write_elsewhere(client, "shop.orders")
-    assert await topic_keys_in(client) == ["shop.orders/1", "shop.orders:compared"]
+
+async def test_the_keys_of_a_revoked_lease_hide_no_key_and_count_as_none(client):
+    lease = await client.lease_grant(100)
+    for topic in ("emptied", "orders"):
+        for first in range(0, 1500, 100):
+            keys = [f"kvstore/topics/{topic}/{number}" for number in range(first, first + 100)]
+            await client.txn([], [txn.put(key, "", lease=lease.id) for key in keys])
+    await client.publish("orders", "", key="last")
+    await client.lease_revoke(lease.id)
+    for topic in ("emptied", "orders"):
+        await compare_and_write_elsewhere(client, topic)
+    assert await topic_keys_in(client) == ["orders/last", "orders:compared"]
 
 
 async def test_a_txn_may_put_the_record_itself(client):
-    await client.set_prefix_quota("kvstore/topics/", max_keys=2)
     compares = [txn.version(f"kvstore/topics/orders/{key}").equals(0) for key in "12"]
     puts = [txn.put("kvstore/topics/orders/1", ""), txn.put("kvstore/topics/orders:compared", "mine")]
     assert await client.txn(compares, puts)
