@@ -66,7 +66,7 @@ async def test_ttl_counts_from_the_request_that_got_the_response(winner, is_lost
     monkeypatch.setattr(lease_hub, "time_since_boot", lambda: loop.time() * 1e9)  # `skip_ahead` moves this clock
     async with hedged_renewal(monkeypatch, seconds_between=TTL / 4) as (lease, members):
         members[winner].streams[0].release()
-        await until(lambda: lease.renewals)
+        await until(lambda: lease.renewals and len(lease._hub._open_streams) == 1)
         (stream,) = lease._hub._open_streams
         skip_ahead(0.8 * TTL)
         await until(lambda: stream.sent_at or lease.is_lost)
