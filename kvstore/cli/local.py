@@ -24,7 +24,7 @@ from rich.live import Live
 from rich.table import Table
 
 from kvstore.cli.local_cluster import POLL_SECONDS, LocalCluster, LocalError, LocalMember, check_ports, exit_message
-from kvstore.common.paths import exists
+from kvstore.common.paths import exists, glob
 from kvstore.store.data.layout import MEMBER_FILE
 
 LAYOUT_FILE: Final = "local.json"  # records the cluster's size and base port in its data directory
@@ -93,9 +93,9 @@ def _record_or_check_layout(path: Path, size: int, base_port: int) -> None:
         path.mkdir(mode=0o700, parents=True, exist_ok=True)
         if not exists(file):
             # Beside a restored member, the new ones would form an empty cluster without its users.
-            if found := [*path.glob(MEMBER_FILE), *path.glob(f"m[0-9]*/{MEMBER_FILE}")]:
+            if found := [folder for folder in [path, *glob(path, "m[0-9]*")] if exists(folder / MEMBER_FILE)]:
                 raise LocalError(
-                    f"{found[0].parent} holds a member of another cluster; start it with `kvstore serve`, "
+                    f"{found[0]} holds a member of another cluster; start it with `kvstore serve`, "
                     "or use another --data-dir"
                 )
             file.write_text(json.dumps(layout))

@@ -32,7 +32,7 @@ class PrefixQuota(_message.Message):
     - The usage is exact and the same on all members. A key whose TTL has expired counts until it is deleted.
     - The net effect of a transaction counts, so it may replace one key by another in a full prefix. The deleted keys that
       are read for this have the same limits as compares.
-    - The key "kvstore/topics/NAME:compared", which the store writes by itself, is refused only beyond twice the limit.
+    - The key "kvstore/topics/NAME:compared", which the store writes by itself, is refused at about twice the limit.
     - The empty prefix covers all keys, including the locks, messages and subscription offsets under "kvstore/".
     - A prefix that already has more than 1,000 keys or 2 MiB is counted in the background, in steps of that size, also
       after a restore from a snapshot in etcd's format. Meanwhile the limits apply to the keys counted so far.

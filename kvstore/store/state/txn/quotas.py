@@ -51,7 +51,7 @@ async def check_txn(
 
 
 def check_records(group: WriteGroup, records: list[bytes]) -> None:
-    """Refuse the records of compared topics only beyond twice a limit, which leaves room for one beside each key.
+    """Refuse the records of compared topics only if they would take a usage beyond twice its limit.
 
     At the limit itself, a team's full quota would stop the other teams that only read its topics.
     """
