@@ -202,7 +202,11 @@ async def idempotency_keys(teams: Teams) -> None:
 @way(long)
 async def burst_of_large_messages(teams: Teams) -> None:
     await teams.b.set_subscription("b.reader", topic="b.events")
-    await at_once([teams.b.publish("b.events", LARGE * 4) for _ in ROUNDS])
+    try:
+        await at_once([teams.b.publish("b.events", LARGE * 4) for _ in ROUNDS])
+    except errors.NoSpace as error:  # the limit on unread messages can stop a burst before its backlog is measured
+        if '"b.reader" has too many unread messages' not in str(error):
+            raise
 
 
 @way(long)
