@@ -182,6 +182,8 @@ class Side:
         for member in members:
             self.signal(member, signal.SIGSTOP)
         try:
+            # A thread stops only when it next runs, and the others serve until then.
+            wait_for(lambda: all(_is_stopped(self.pid(member)) for member in members), "the members have stopped")
             yield
         finally:
             for member in members:
@@ -232,3 +234,9 @@ def a_side(folder: Path, reference: str, size: int, flags: Sequence[str]) -> Ite
     finally:
         side.close()
         cluster.stop()
+
+
+def _is_stopped(pid: int) -> bool:
+    with contextlib.suppress(FileNotFoundError, ProcessLookupError):  # a thread has just ended
+        return all("State:\tT" in status.read_text() for status in Path(f"/proc/{pid}/task").glob("*/status"))
+    return False
