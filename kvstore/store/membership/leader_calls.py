@@ -233,7 +233,8 @@ class GrpcLeaderCalls(LeaderCalls):
     async def _check_sender_and_answer(self, method: str, request: bytes, metadata: peer_calls.Metadata) -> bytes:
         reason = self._refusal(method, metadata)
         if reason is not None:
-            raise KvError(Code.FAILED_PRECONDITION, f"etcdserver: {reason}")
+            # The sender may relay this to its client, which must then try another member instead of giving up.
+            raise KvError(Code.UNAVAILABLE, f"etcdserver: {reason}")
         if method != JOIN:
             return await self.answer(method, request)
 

@@ -196,7 +196,7 @@ async def test_non_members_are_refused_except_when_listing_members(peers: Peers)
     peers.lead(2)
     stranger = peers.stranger(0xBAD)
     error = await refused(stranger.ask(2, TIME_TO_LIVE, b"x", 5))
-    assert (error.code, error.message) == (Code.FAILED_PRECONDITION, "etcdserver: this is member 2 of cluster c1")
+    assert (error.code, error.message) == (Code.UNAVAILABLE, "etcdserver: this is member 2 of cluster c1")
     peers.hosts[2].refuses = "it was removed"
     assert "it was removed" in (await refused(peers.calls[1].ask(2, TIME_TO_LIVE, b"x", 5))).message
     assert peers.hosts[2].answered == []

@@ -8,9 +8,11 @@ from pathlib import Path
 import pytest
 
 from kvstore import errors
+from kvstore.client import Client
 from kvstore.errors import Code
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.store.data.directory import BootstrapError
+from kvstore.store.membership.leader_calls import KEEP_ALIVE_LEASES
 from kvstore.store.membership.rejections import LOST_DATA, REMOVED
 from raft.errors import PeerRefused
 from tests.kvstore.store.live import Live, LiveMember, refused
@@ -398,6 +400,23 @@ async def test_member_exits_on_cluster_id_mismatches_but_not_on_member_id_mismat
         await until(lambda: member.failed is not None, "it ends")
         assert "kvctl member add" in str(member.failed)
         await member.stop()
+
+
+@pytest.mark.parametrize("reason", [REMOVED, LOST_DATA], ids=["removed", "lost data"])
+async def test_client_of_a_rejected_member_renews_its_lease_at_another(tmp_path: Path, reason: str) -> None:
+    async with Live(tmp_path, 3) as live:
+        leader = await live.leader()
+        rejected = await live.follower()
+        async with Client([rejected.url, leader.url]) as client:
+            lease = await client.lease_grant(600)
+            refusals = []
+            # Only these calls are rejected, so the member does not learn of it and exit, as it soon would.
+            leader.server.leader_calls._refusal = lambda method, _: (
+                refusals.append(method) or reason if method == KEEP_ALIVE_LEASES else None
+            )
+            async with client.lease_keep_alive(lease.id) as kept:
+                assert kept.renewals
+            assert refusals
 
 
 # The refusal messages of older releases. Members of those releases recognize a refusal by these texts.
