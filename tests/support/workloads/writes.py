@@ -81,6 +81,7 @@ class Interrupted(Exception):
 @final
 class Subject:
     read: Call  # The story sets this. It returns None for what does not exist.
+    is_prunable = False  # a task that the store may delete once it is done
 
     def __init__(self, workload: Writes, name: str) -> None:
         self.workload = workload
@@ -151,6 +152,8 @@ class Subject:
     async def check(self) -> None:
         state = await self.persistently(self.read)
         allowed = [self._state, *self._unknown_states]
+        if self.is_prunable and "done" in allowed:
+            allowed.append(None)
         self.expect(state in allowed, f"a write was lost, applied twice or applied late\n{state!r} is not in {allowed}")
 
     def expect(self, condition: object, complaint: str) -> None:
@@ -264,6 +267,8 @@ def _own_task(subject: Subject) -> Task:
             return info.state if info.state in FINISHED else "open"
 
     subject.read = read
+    # A nearly full store deletes a completed task that has a generated id and no result.
+    subject.is_prunable = not task_id and "full_store" in subject.workload.testbed.faults
     return task
 
 
