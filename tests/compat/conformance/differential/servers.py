@@ -16,7 +16,7 @@ from tests.compat.conformance.differential.sides import LOST, Side
 from tests.compat.conformance.etcd import ETCD, Members
 from tests.compat.conformance.rpcs import RPCS
 from tests.compat.suites import modules
-from tests.support.cluster import Cluster
+from tests.support.cluster import Cluster, Member
 
 REFERENCES = {"3.5.1": ETCD, "3.4.23": Path("/usr/bin/etcd")}
 # The paths of the actual binaries. REFERENCES may name a wrapper script instead.
@@ -47,6 +47,7 @@ def running_pair(folder: Path, members: int, reference: str = "3.5.1", *, jwt: b
         leader = ours.wait_leader()
         asked = next((member for member in ours.members if member is not leader), leader)
         [reference_member] = etcd.members
+        stack.callback(_report_exit, reference_member)
         sides = [
             Side(
                 "etcd",
@@ -62,6 +63,12 @@ def running_pair(folder: Path, members: int, reference: str = "3.5.1", *, jwt: b
         theirs, us = map(_served, sides)
         served = us & (theirs | {"RangeStream"})  # the reference lacks RangeStream, and gets a Range instead
         yield Pair(sides[0], sides[1], reference, members, served)
+
+
+def _report_exit(etcd: Member) -> None:
+    """Show why etcd has exited, because its log is deleted with its folder."""
+    if not etcd.running:
+        print(f"etcd has exited with {etcd.process.poll()}:\n{etcd.log()[-20_000:]}", flush=True)
 
 
 # An RPC is normally detected with an empty request. These RPCs use a substitute, because an empty request would block,
