@@ -5,7 +5,9 @@ Each step increments a key of its own, so a step that has run again shows as a c
 
 import asyncio
 import random
+import time
 from contextlib import suppress
+from pathlib import Path
 
 from kvstore.tasks import App, NonRetryable, current
 from kvstore.tasks import workflows as wf
@@ -148,4 +150,21 @@ async def order() -> None:
         await wf.step(work, "refund")
         await wf.wait_for("next")
         await wf.step(work, "confirm")
+        raise
+
+
+def pass_gate(path: str) -> None:
+    """Create the file, and block the step's thread until the test has deleted it."""
+    Path(path).touch()
+    while Path(path).exists():
+        time.sleep(0.01)
+
+
+@app.workflow(name="last_step")
+async def last_step(gate: str) -> None:
+    try:
+        await wf.step(pass_gate, gate)
+    except Exception, asyncio.CancelledError:
+        await wf.step(work, "refund")
+        await wf.wait_for("next")
         raise

@@ -99,6 +99,12 @@ def run(program, *arguments):
     return subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True, check=False)
 
 
+async def replay_of(build, endpoints):
+    command = [sys.executable, "-m", "kvstore", "replay", "shapes_app:app", endpoints]
+    environment = clean_environment() | {"PYTHONPATH": str(Path(__file__).parent)}
+    return await asyncio.to_thread(subprocess.check_output, command, cwd=build, env=environment, text=True)
+
+
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize(
     "retry", ["task retry 7", "task retry --queue default --all --astray"], ids=["error", "manual"]
@@ -129,12 +135,38 @@ async def test_worker_of_0_7_finishes_a_run_that_is_astray_for_todays_code(retry
             await settled(client, 1)
             stopped = await client.tasks.get("7")
             assert (stopped.is_astray, await steps()) == (True, before)
-            assert "run one worker of 0.7" in stopped.error
+            assert "Workers of 0.7 can finish it" in stopped.error
 
+            await asyncio.to_thread(workers.close)
+            assert "0 astray" in await replay_of(old, endpoints)
             workers.callback(stop, start_worker([member.address], old))
-            await settled(client, 2)
+            await settled(client, 1)
             retried = await asyncio.to_thread(run, "kvctl", endpoints, *retry.split())
             assert retried.returncode == 0, retried
-            await settled(client, 2)
+            await settled(client, 1)
             assert (await client.tasks.get("7")).state == "cancelled"
             assert await steps() == before | {"count/7/confirm": b"1"}
+
+
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize(("finisher", "state"), [("0.7", "done"), ("today", "cancelled")])
+async def test_replay_of_0_7_names_a_refunded_run_that_its_worker_would_let_succeed(tmp_path, finisher, state):
+    """This is why the manual forbids a queue with workers of both releases, and checks before a switch."""
+    old = build_of(commit_of(RELEASED))
+    gate = tmp_path / "gate"
+    with Member() as member, ExitStack() as workers:
+        async with Client(member.address, timeout=60) as client:
+            await client.tasks.submit([shapes.last_step.using(id="7").task(str(gate))])
+            workers.callback(stop, start_worker([member.address], ROOT))
+            await until(gate.exists, timeout=60)
+            await client.tasks.cancel("7")
+            gate.unlink()
+            await settled(client, 1)
+            await asyncio.to_thread(workers.close)
+            assert (await client.get("count/7/refund")).value == b"1"
+            assert "skips the step work" in await replay_of(old, f"--endpoints={member.address}")
+
+            workers.callback(stop, start_worker([member.address], old if finisher == "0.7" else ROOT))
+            await client.txn(then=[txn.signal("7", "next")])
+            await settled(client, 1)
+            assert (await client.tasks.get("7")).state == state

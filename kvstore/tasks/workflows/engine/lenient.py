@@ -27,10 +27,15 @@ _MARK: Final = 2  # since release 0.4, an entry's `numbers` begin with this, and
 
 
 def advice(run_id: str) -> str:
-    """Tell the operator what to do with a run of lenient code that has gone astray."""
+    """Tell the operator what to do with a run of lenient code that has gone astray.
+
+    It is not enough to add a lenient worker. That lets a run succeed which was cancelled in its last step, even if this
+    engine has begun to compensate.
+    """
     return (
-        "This run was recorded by kvstore 0.7 or older, in an app without defaults=. To finish it, run one worker of "
-        f"0.7 with that app's code on the run's queue, and then, if the run has stopped: kvctl task retry {run_id}"
+        "This run was recorded by kvstore 0.7 or older, in an app without defaults=. Workers of 0.7 can finish it, but "
+        "may give newer runs a wrong result, so start them only as docs/reference/workflows.md#runs-of-older-releases "
+        f"says. Then, if the run has stopped: kvctl task retry {run_id}"
     )
 
 

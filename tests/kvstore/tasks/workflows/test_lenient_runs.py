@@ -49,7 +49,7 @@ async def test_stored_run_goes_on_or_stops_without_an_effect(release, name):
         assert run.repeated == []
         if run.end == "astray":
             assert run.written == []
-            assert "run one worker of 0.7" in run.error
+            assert "Workers of 0.7 can finish it" in run.error
 
 
 def test_each_stored_run_has_an_expectation():
