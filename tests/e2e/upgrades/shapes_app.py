@@ -4,6 +4,7 @@ Each step increments a key of its own, so a step that has run again shows as a c
 """
 
 import asyncio
+import os
 import random
 import time
 from contextlib import suppress
@@ -15,7 +16,11 @@ from kvstore.tasks.workflows import sync
 
 ROUNDS = 6
 
-app = App(timeout=60, task_defaults={"retries": 100, "backoff": 0.1, "backoff_max": 0.5})
+app = App(
+    timeout=60,
+    task_defaults={"retries": 100, "backoff": 0.1, "backoff_max": 0.5},
+    defaults=os.environ.get("APP_DEFAULTS"),
+)
 
 
 async def work(label: str, *_: object) -> str:

@@ -27,9 +27,9 @@ CALLS = [
 ]
 
 
-def start_worker(endpoints, folder):
+def start_worker(endpoints, folder, **variables):
     command = [sys.executable, "-m", "kvstore", "worker", "shapes_app:app", "--log-level=error"]
-    environment = clean_environment() | {"PYTHONPATH": str(Path(__file__).parent)}
+    environment = clean_environment() | {"PYTHONPATH": str(Path(__file__).parent)} | variables
     return subprocess.Popen([*command, f"--endpoints={','.join(endpoints)}"], cwd=folder, env=environment)
 
 
@@ -63,6 +63,7 @@ async def test_runs_of_every_shape_survive_a_rolling_upgrade_of_members_and_work
                     await client.tasks.cancel(task.id)
                 await client.put("repaired", "yes")
                 first, second, third = cluster.members
+                # The workers are mixed to hand each run back and forth. That is safe, as no last step is cancelled.
                 for changed in (0, first, None, second, 1, third):  # a worker's position, or a member
                     if isinstance(changed, int):
                         await asyncio.to_thread(stop, workers[changed])
@@ -148,15 +149,21 @@ async def test_worker_of_0_7_finishes_a_run_that_is_astray_for_todays_code(retry
             assert await steps() == before | {"count/7/confirm": b"1"}
 
 
+def listed_by_the_changelog(address):
+    section = (ROOT / "CHANGELOG.md").read_text().partition("#### Switch a queue of workflows")[2]
+    program = section.partition("```python")[2].partition("```")[0]
+    command = [sys.executable, "-c", program.replace("HOST:2379", address).replace("QUEUE", "default")]
+    return subprocess.check_output(command, cwd=ROOT, env=clean_environment(), text=True).split()
+
+
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize(("finisher", "state"), [("0.7", "done"), ("today", "cancelled")])
-async def test_replay_of_0_7_names_a_refunded_run_that_its_worker_would_let_succeed(tmp_path, finisher, state):
-    """This is why the manual forbids a queue with workers of both releases, and checks before a switch."""
+async def test_run_that_was_cancelled_in_its_last_step_is_listed_and_goes_back_to_strict_code_of_0_7(tmp_path):
     old = build_of(commit_of(RELEASED))
     gate = tmp_path / "gate"
+    tasks = [shapes.last_step.using(id="7").task(str(gate)), shapes.order.task()]
     with Member() as member, ExitStack() as workers:
         async with Client(member.address, timeout=60) as client:
-            await client.tasks.submit([shapes.last_step.using(id="7").task(str(gate))])
+            await client.tasks.submit(tasks)
             workers.callback(stop, start_worker([member.address], ROOT))
             await until(gate.exists, timeout=60)
             await client.tasks.cancel("7")
@@ -164,9 +171,11 @@ async def test_replay_of_0_7_names_a_refunded_run_that_its_worker_would_let_succ
             await settled(client, 1)
             await asyncio.to_thread(workers.close)
             assert (await client.get("count/7/refund")).value == b"1"
-            assert "skips the step work" in await replay_of(old, f"--endpoints={member.address}")
+            assert await asyncio.to_thread(listed_by_the_changelog, member.address) == ["7"]
 
-            workers.callback(stop, start_worker([member.address], old if finisher == "0.7" else ROOT))
+            workers.callback(stop, start_worker([member.address], old, APP_DEFAULTS="0.7"))
             await client.txn(then=[txn.signal("7", "next")])
             await settled(client, 1)
-            assert (await client.tasks.get("7")).state == state
+            assert (await client.tasks.get("7")).state == "cancelled"
+            assert (await client.get("count/7/refund")).value == b"1"
+            assert await asyncio.to_thread(listed_by_the_changelog, member.address) == []
