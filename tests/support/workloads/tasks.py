@@ -444,7 +444,9 @@ class Tasks(Workload):
             if job.options.get("unique_key") == "report" and not job.may_be_cancelled:
                 spans[f"{task.queue} report", 1].append((min(began, job.acknowledged), ended, job))
             if task.state == "cancelled" and task.error == "the attempt was stopped" and last.number == task.attempt:
-                ended = min(last.ended, last.began + HELD_SECONDS)
+                # A time limit frees the key too. A deadline may pass at once, and a timeout early by a fast clock.
+                seconds = 0 if "deadline" in job.options else 0.7 * job.options.get("run_timeout", math.inf)
+                ended = min(last.ended, last.began + min(seconds, HELD_SECONDS))
             if task.queue == LIMITED:
                 spans[task.key, self.limits["key_concurrency"]].append((began, ended, job))
             if "debounce" in job.options:
