@@ -140,6 +140,9 @@ async def test_worker_of_0_7_finishes_a_run_that_is_astray_for_todays_code(retry
 
             await asyncio.to_thread(workers.close)
             assert "0 astray" in await replay_of(old, endpoints)
+            assert await asyncio.to_thread(listed_by_the_changelog, member.address) == ["7"]
+            replay = await asyncio.to_thread(run, "kvstore", "replay", "shapes_app:app", endpoints)
+            assert "was recorded by kvstore 0.7 or older" in replay.stdout
             workers.callback(stop, start_worker([member.address], old))
             await settled(client, 1)
             retried = await asyncio.to_thread(run, "kvctl", endpoints, *retry.split())
