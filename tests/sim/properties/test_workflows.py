@@ -20,6 +20,11 @@ def test_program_behaves_as_with_plain_asyncio_and_repeats_nothing(seed):
         assert sum([len(check(seed * PROGRAMS + at)) for at in range(PROGRAMS)]) > PROGRAMS
 
 
+def test_step_that_is_cancelled_again_at_the_end_of_another_keeps_its_place():
+    with quiet_engine():
+        assert check(8994530)
+
+
 def test_program_that_is_not_deterministic_stops_before_it_repeats_a_step():
     with quiet_engine():
         assert {check_careless(seed)[1] for seed in range(50)} == {"stopped", "unharmed"}

@@ -26,6 +26,7 @@ FunctionCall = getattr(attempt_call, "FunctionCall", None) or attempt_call.Call
 Kind = pb.JournalEntry
 HORIZON_SECONDS = 10**8  # a program that is still running then hangs
 ATTEMPTS_MAX = 5000
+GAP_SECONDS = 1e-5  # plain asyncio ends interrupted steps this far apart, in the order of their entries
 _step = ContextVar("step")  # the label and the duration, which are no arguments of equal steps
 
 
@@ -86,7 +87,7 @@ class Plain:
         try:
             await sleep_until(inf if is_interrupted else end)
         except asyncio.CancelledError:
-            while is_interrupted and asyncio.get_running_loop().time() < end - 1e-5:
+            while is_interrupted and asyncio.get_running_loop().time() < end - GAP_SECONDS / 2:
                 with suppress(asyncio.CancelledError):
                     await sleep_until(end)
             raise
@@ -224,7 +225,7 @@ class Durable:
             self.note_progress()
         if entry.kind == Kind.STEP or entry.state:
             self.commits[label] += entry.kind == Kind.STEP
-            self.ends[label] = self.clock() + 1e-5 * bool(entry.state) * stored.number, bool(entry.state)
+            self.ends[label] = self.clock() + GAP_SECONDS * bool(entry.state) * stored.number, bool(entry.state)
             self.is_stopping |= self.fault(("stop", entry.key))
         self.may_crash(request.token, ("after", entry.key, entry.kind))
         return pb.TaskCompleteResponse(completed=True, number=stored.number, time_ms=stored.time_ms)
