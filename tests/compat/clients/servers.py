@@ -1,5 +1,6 @@
 """Three-member clusters of kvstore or etcd for the client checks, and their test data."""
 
+from itertools import batched
 from pathlib import Path
 
 import grpc
@@ -22,9 +23,11 @@ def load(endpoint: str, prefix: str, count: int, size: int) -> None:
     with grpc.insecure_channel(endpoint.removeprefix("http://")) as channel:
         put = rpc_pb2_grpc.KVStub(channel).Put
         keys = [f"{prefix}{number:05}".encode() for number in range(count)]
-        calls = [
-            put.future(rpc_pb2.PutRequest(key=key, value=(key * (size // len(key) + 1))[:size]), timeout=60)
-            for key in keys
-        ]
-        for call in calls:
-            call.result()
+        # A server on grpcio cancels the calls that have waited in its queue for 30 seconds.
+        for batch in batched(keys, 200, strict=False):
+            calls = [
+                put.future(rpc_pb2.PutRequest(key=key, value=(key * (size // len(key) + 1))[:size]), timeout=60)
+                for key in batch
+            ]
+            for call in calls:
+                call.result()
