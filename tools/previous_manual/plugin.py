@@ -33,8 +33,10 @@ def pytest_configure() -> None:
     """Start the real programs, because the release's fork servers would look for its internals in today's packages."""
     import_module("tests.support.programs").program = installed_program
     import_module("tests.support.cluster").can_bear = lambda _: False
-    # The release's tests make denied calls on purpose, and do not know that members log those and slow ones.
-    import_module("tests.support.quiet.plugin").OF_A_BUSY_MACHINE += (r"^kvstore\.operations\.load\.request_log: ",)
+    # The release's tests make denied calls on purpose, and poll members that are starting. They do not know that
+    # members log denied and slow calls, and TLS handshakes that a client has given up.
+    new_warnings = (r"^kvstore\.operations\.load\.request_log: ", "it left the TLS handshake")
+    import_module("tests.support.quiet.plugin").OF_A_BUSY_MACHINE += new_warnings
 
 
 def pytest_runtest_setup(item: pytest.Function) -> None:
