@@ -24,7 +24,6 @@ OF_A_BUSY_MACHINE = (
     "has no stream to .*: (UNAVAILABLE|no response)",
     "a call keeps failing",
     "the shipped log is stale",
-    "it left the TLS handshake",  # a client's dial timeout may end while it polls a member that is starting
     r"event\W+slow (request|apply)",  # a program may render its fields as a dict or as name=value
 )
 
