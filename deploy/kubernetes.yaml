@@ -1,4 +1,4 @@
-# Written by `make manifests` from chart/ 6b060623f41eead6
+# Written by `make manifests` from chart/ 653b69f579866c87
 ---
 # Source: kvstore/templates/network.yaml
 # Only members may connect to a peer port. Without TLS, anyone who reaches it can act as a member.
@@ -199,7 +199,7 @@ spec:
               app.kubernetes.io/component: member
       containers:
         - name: kvstore
-          image: kvstore:0.8.0.dev0
+          image: kvstore:0.8.0
           imagePullPolicy: IfNotPresent
           command: [sh, -ec]
           args:
@@ -308,7 +308,7 @@ spec:
 apiVersion: batch/v1
 kind: Job
 metadata:
-  name: kvstore-bind-e6e801
+  name: kvstore-bind-d4d16f
   labels:
     app.kubernetes.io/name: kvstore
     app.kubernetes.io/instance: kvstore
@@ -331,7 +331,7 @@ spec:
         seccompProfile: {type: RuntimeDefault}
       containers:
         - name: bind
-          image: kvstore:0.8.0.dev0
+          image: kvstore:0.8.0
           imagePullPolicy: IfNotPresent
           command: ["true"]
           securityContext:
@@ -346,7 +346,7 @@ spec:
 apiVersion: batch/v1
 kind: Job
 metadata:
-  name: kvstore-key-d03152
+  name: kvstore-key-eaeb0c
   labels:
     app.kubernetes.io/name: kvstore
     app.kubernetes.io/instance: kvstore
@@ -371,7 +371,7 @@ spec:
         seccompProfile: {type: RuntimeDefault}
       containers:
         - name: key
-          image: kvstore:0.8.0.dev0
+          image: kvstore:0.8.0
           imagePullPolicy: IfNotPresent
           env:
             - name: NAMESPACE
@@ -491,7 +491,7 @@ spec:
             seccompProfile: {type: RuntimeDefault}
           containers:
             - name: backup
-              image: kvstore:0.8.0.dev0
+              image: kvstore:0.8.0
               imagePullPolicy: IfNotPresent
               env:
                 - name: KVCTL_ENDPOINTS

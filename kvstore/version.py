@@ -8,7 +8,7 @@ import os
 from importlib.machinery import PathFinder
 from typing import Final
 
-VERSION: Final = "0.8.0.dev0"  # the same as in pyproject.toml
+VERSION: Final = "0.8.0"  # the same as in pyproject.toml
 ETCD_VERSION: Final = "3.7.4"  # "version" in StatusResponse and in GET /version
 CLUSTER_VERSION: Final = "3.7.0"
 
