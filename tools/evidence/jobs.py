@@ -152,7 +152,10 @@ RELEASE_JOBS = [
     Job("extra-interruptions", 3, f"{ALL_CASES} tests/e2e/network/test_interruptions.py"),
     *parts(12, Job("mutants", 6, f"{PYTHON} tests.sim.mutants")),
     *map(matrix, WORKLOADS),
-    *each(REFERENCES, alone("differential-failures", 2.5, SCENARIOS)),
+    *(
+        alone(f"differential-failures-{version}", 2.5, SCENARIOS.format(version), str(program))
+        for version, program in REFERENCES.items()
+    ),
     *pytest_jobs("jepsen"),
     alone("clone-run", 0.5, "python -m tools.evidence.clone make run"),
     alone("clone-test", 4, "python -m tools.evidence.clone make test"),
