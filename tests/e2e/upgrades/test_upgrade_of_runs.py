@@ -175,6 +175,7 @@ async def test_run_that_was_cancelled_in_its_last_step_is_listed_and_goes_back_t
             await asyncio.to_thread(workers.close)
             assert (await client.get("count/7/refund")).value == b"1"
             assert await asyncio.to_thread(listed_by_the_changelog, member.address) == ["7"]
+            assert "skips the step work" in await replay_of(old, f"--endpoints={member.address}")
 
             workers.callback(stop, start_worker([member.address], old, APP_DEFAULTS="0.7"))
             await client.txn(then=[txn.signal("7", "next")])
