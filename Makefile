@@ -53,7 +53,7 @@ Start
   partition-test-bug  the same with a planted bug, which must be reported
   clean               remove .venv and all build output; data directories stay
 Edit
-  test                the tests that need only Python; 4 minutes, or 9 on slow cores
+  test                the tests that need only Python; 4 to 9 min
   test-slow           the tests with real members and other programs; 25 min
   lint                check style and format (ruff) and types (mypy --strict)
   format              format the code, and fix what ruff can fix
