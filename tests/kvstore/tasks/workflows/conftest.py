@@ -1,9 +1,13 @@
 """An embedded member, and an app that uses it."""
 
+from contextlib import suppress
+
 import pytest
 
+from kvstore.client.errors import NotConnected
 from kvstore.embedded import Member
 from kvstore.tasks import App
+from tests.support.waiting import until
 
 
 @pytest.fixture
@@ -14,7 +18,14 @@ def member():
 
 @pytest.fixture
 async def app(member):
+    """The app is connected already, since a busy machine can stall this process for longer than a dial may take."""
+
+    async def is_connected():
+        with suppress(NotConnected):
+            return await made.client.status()
+
     async with App(member.address) as made:
+        await until(is_connected, "a connection")
         yield made
 
 
