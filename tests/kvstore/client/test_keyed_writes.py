@@ -238,6 +238,14 @@ async def test_write_is_not_repeated_if_it_was_applied_but_its_response_was_drop
         assert len(member.arrived) == 1
 
 
+@pytest.mark.usefixtures("quick_hedges")
+async def test_repeat_without_a_response_ends_the_wait_for_a_slow_member() -> None:
+    applied = table.applied_without_response(7, table.RESPONSE_DROPPED)
+    async with Member(hang) as first, Member(fail(applied)) as second, connect(first, second) as client:
+        error = await error_of(client.put("k", "v", timeout=3600))
+        assert (type(error), error.revision) == (errors.ResponseDropped, 7)
+
+
 async def test_key_with_a_wrong_timestamp_is_replaced_if_nothing_was_applied() -> None:
     async with Member(answer, fail(KEY_OUT_OF_TIME), answer) as member, connect(member) as client:
         await client.put("k", "v")

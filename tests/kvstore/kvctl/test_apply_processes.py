@@ -38,9 +38,17 @@ def stored(client: SyncClient, prefix: str) -> dict[str, str]:
     return {kv.key.decode().removeprefix(prefix): kv.value.decode() for kv in kvs}
 
 
+def run_to_the_end(cluster: Cluster, *arguments: str) -> None:
+    """Run kvctl again whenever it stops because the repeat of a slow, large write has overtaken the first attempt."""
+    endpoints = f"--endpoints={','.join(cluster.endpoints)}"
+    while (outcome := run("kvctl", endpoints, PATIENT, *arguments, timeout=300)).code:
+        outcome.failed(3, "was applied at revision", "(its compares succeeded)", "too large to keep for a repeat")
+
+
 @contextmanager
 def started(cluster: Cluster, *arguments: str, **streams: Any) -> Iterator[subprocess.Popen[bytes]]:
-    command = [program("kvctl"), f"--endpoints={','.join(cluster.endpoints)}", PATIENT, *arguments]
+    """Start kvctl with one endpoint, so that no repeat at another member ends it early."""
+    command = [program("kvctl"), f"--endpoints={cluster.endpoints[0]}", PATIENT, *arguments]
     with subprocess.Popen(command, stdout=subprocess.DEVNULL, env=environment(), **streams) as process:
         try:
             yield process
@@ -54,7 +62,7 @@ def test_watcher_sees_no_mixed_state(cluster: Cluster, client: SyncClient, tmp_p
     seen: dict[str, str] = {}
     with client.watch("mixed/", prefix=True) as watch:
         for values in (old, new):
-            kvctl(cluster, "apply", source(tmp_path / "a.json", values), "--prefix=mixed/", "--yes", PATIENT).ok()
+            run_to_the_end(cluster, "apply", source(tmp_path / "a.json", values), "--prefix=mixed/", "--yes")
             events = watch.next(timeout=60).events
             assert len({event.kv.mod_revision for event in events}) == 1
             for event in events:
@@ -108,7 +116,7 @@ def test_deleted_prefix_comes_back_although_kvctl_is_killed(
         assert process.wait() == -signal.SIGKILL
     assert 0 < client.get(prefix, prefix=True, count_only=True).count < count
 
-    run("kvctl", endpoints, PATIENT, *command, timeout=300).ok()
+    run_to_the_end(cluster, *command)
     assert stored(client, prefix) == values
 
 
