@@ -239,7 +239,7 @@ async def test_write_is_not_repeated_if_it_was_applied_but_its_response_was_drop
 
 
 @pytest.mark.usefixtures("quick_hedges")
-async def test_repeat_without_a_response_ends_the_wait_for_a_slow_member() -> None:
+async def test_dropped_response_of_a_repeat_ends_the_wait_for_a_slow_member() -> None:
     applied = table.applied_without_response(7, table.RESPONSE_DROPPED)
     async with Member(hang) as first, Member(fail(applied)) as second, connect(first, second) as client:
         error = await error_of(client.put("k", "v", timeout=3600))

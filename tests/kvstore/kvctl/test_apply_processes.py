@@ -39,10 +39,14 @@ def stored(client: SyncClient, prefix: str) -> dict[str, str]:
 
 
 def run_to_the_end(cluster: Cluster, *arguments: str) -> None:
-    """Run kvctl again whenever it stops because the repeat of a slow, large write has overtaken the first attempt."""
+    """Run kvctl again if a repeat has overtaken a slow write. No response is kept for a write that counts many keys."""
     endpoints = f"--endpoints={','.join(cluster.endpoints)}"
-    while (outcome := run("kvctl", endpoints, PATIENT, *arguments, timeout=300)).code:
+    for _ in range(10):
+        outcome = run("kvctl", endpoints, PATIENT, *arguments, timeout=300)
+        if outcome.code == 0:
+            break
         outcome.failed(3, "was applied at revision", "(its compares succeeded)", "too large to keep for a repeat")
+    outcome.ok()
 
 
 @contextmanager
