@@ -84,7 +84,9 @@ def main() -> int:
 
 def scenarios(built: Path) -> list[str]:
     command = [built / "robustness.test", f"-bin-dir={built}", "-test.run=^TestNames$"]
-    listed = subprocess.run(command, cwd=built / "tests/robustness", capture_output=True, text=True, check=True)
+    listed = subprocess.run(command, cwd=built / "tests/robustness", capture_output=True, text=True, check=False)
+    if listed.returncode:
+        sys.exit(f"cannot list the scenarios:\n{listed.stdout}{listed.stderr}")
     return re.findall(r"^scenario (.+)", listed.stdout, re.MULTILINE)
 
 
